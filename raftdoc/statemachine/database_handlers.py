@@ -79,7 +79,7 @@ def set_collection(target: DatabaseSlice, command: Command) -> Outcome:
 def _find_placement_obstacle(
     target: DatabaseSlice, collection: Collection, old: dict[str, Any], new: dict[str, Any]
 ) -> str:
-    """Return why the collection's placement cannot change from `old` to `new` now, or "" if it can."""
+    """Return why the options that assign documents to shards cannot change from `old` to `new` now, or ""."""
     placing, changes_whole = target.participation.placing[1:], old.get("whole") != new.get("whole")
     if changes_whole and target.service is not None:
         return (

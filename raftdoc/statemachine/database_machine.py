@@ -10,7 +10,7 @@ This class reads documents, collections and idempotency records itself, and dele
     command_costs     `command_weight` and `estimate_apply_us`
     .index_work       index builds, expiry and search indexes
     .changes          the change log
-    .undo_log         the recent past of a group in a sharded database
+    .undo_log         recently overwritten documents, for snapshot reads of a sharded database
     .alignment        the collection changes that a primary shard has yet to send to the other shards
     .splits           the reads that a split needs
 """
@@ -255,14 +255,17 @@ class DatabaseMachine:
         return found
 
     def read_bindings(self, route: Route) -> Route:
-        """Return `route` with each id's encoded `Binding`. This must be the ids' home. Raises like `check_route`."""
+        """Return a copy of `route` in which each id has its encoded `Binding`, which names the document's shard.
+
+        The ids must hash to this shard. Raise Moved if the route is outdated.
+        """
         engine, keys, id_ = self._state.engine, self._state.keys, self.check_route(route).id
         report = self._build_binding_reporter()
         bindings = {id_key: report(read_binding(engine, keys, id_, id_key)) for id_key in route.bindings}
         return route._replace(bindings=bindings, collection_id=id_)
 
     def list_bindings(self, route: Route, after: bytes, count: int) -> dict[bytes, Any]:
-        """Return up to `count` encoded bindings that this shard stores, starting after the id key `after`."""
+        """Return up to `count` of this shard's encoded id-to-shard bindings, starting after the id key `after`."""
         prefix = self._state.keys.index_prefix(self.check_route(route).id, BINDINGS_ID)
         stored, report = (
             self._state.engine.scan(prefix + after + b"\0", prefix_stop(prefix)),
@@ -271,19 +274,19 @@ class DatabaseMachine:
         return {key[len(prefix) :]: report(decode_binding(value)) for key, value in islice(stored, count)}
 
     def list_bound_collections(self) -> list[Route]:
-        """Return a route for each collection of which this shard stores bindings."""
+        """Return a route for each collection in which this shard stores any id-to-shard bindings."""
         bound = [each for each in self._state.collections.values() if each.bindings and each.bindings.binding_count]
         return [Route(each.name, distribution_of(each.options).shard_key or "", {}, each.id) for each in bound]
 
     def probe_ids(self, route: Route, id_keys: Sequence[bytes]) -> tuple[list[bool], int, int]:
-        """Return whether each document is stored here, and this shard's numbers of documents and bindings."""
+        """Return whether each id's document is stored here, and the collection's local document and binding counts."""
         found = self.check_route(route)
         stored = self._state.engine.get_many([found.prefix + id_key for id_key in id_keys])
         return [each is not None for each in stored], found.document_count, (found.bindings or (0,))[0]
 
     @property
     def next_revision(self) -> int:
-        """The first revision of the next entry."""
+        """The revision that the first write of the next log entry will get."""
         state = self._state
         return make_revision(Index(self.applied_index + 1 + state.revisions_begin + state.revisions_above), 0)
 
@@ -505,7 +508,7 @@ class DatabaseMachine:
         return collection.index_summary.covered_fields
 
     def index_summary(self, name: str) -> IndexSummary:
-        """Return the summary of a collection's indexes. A missing collection has no indexes."""
+        """Return the cached facts about a collection's index definitions, or NO_INDEXES if it does not exist."""
         collection = self._state.collections.get(name)
         return NO_INDEXES if collection is None else collection.index_summary
 
@@ -521,7 +524,10 @@ class DatabaseMachine:
         return self._state.collection(name).info()
 
     def key_makers(self, collection: str) -> list[tuple[IndexDefinition, KeyMaker]]:
-        """Return each index of a collection with its key maker. Only apply may use a partial index's key maker."""
+        """Return each index of a collection, with the `KeyMaker` that computes a document's keys in that index.
+
+        The `KeyMaker` of a partial index may be used only by the code that applies log entries.
+        """
         return [(index.definition, index.maker) for index in self._state.collections[collection].indexes]
 
     def indexes(self, collection: str) -> tuple[IndexDefinition, ...]:
@@ -565,7 +571,7 @@ class DatabaseMachine:
         return self._state.prepared
 
     def list_undo_records(self, index: Index, count_max: int | None = None) -> list[UndoRecord]:
-        """Return the undo records of the entries after `index`. Raise Compacted if they have been trimmed."""
+        """Return the old values that the log entries after `index` overwrote. Raise Compacted if they are gone."""
         if index >= self.applied_index:
             return []
         if self._state.service is None:

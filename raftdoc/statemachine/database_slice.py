@@ -76,7 +76,9 @@ RECREATED_META_NAME: Final = "begun_anew"
 DROPPED_CHANGES_PREFIX: Final = DROPPED_PREFIX + "changes/"
 DROPPED_ARCHIVE_PREFIX: Final = DROPPED_PREFIX + "archive/"
 VERSIONS_MARK: Final = "+"
-"""A suffix on the META name of a dropped range of changes. It means that the changes may have VERSION keys."""
+"""Ends the name of the META record that schedules a range of the change log for deletion, if the changes may have
+VERSION keys. Those keys index the changes by document, and must be deleted with them.
+"""
 REPLACED_MARK: Final = ">"
 """Follows the name of dropped documents that feeds still need: see `changes.replacements`."""
 
@@ -145,24 +147,24 @@ class DatabaseSlice:
     writer: ChangeWriter | None = None
     """Writes to the change log, or None if changes are not logged."""
     undo: list[UndoRecord] | None = None
-    """The slice's records for the undo log, or None if the group keeps none."""
+    """The old values that this slice has overwritten, for snapshot reads. None if the group keeps no undo log."""
     is_restoring: bool = False
     """Whether the current command belongs to a restore. Capped collections evict nothing during a restore."""
     pending_evictions: list[tuple[Collection, OrderIndex, int]] | None = None
     """The arguments of `evict_over_cap` for each insert of the current transaction. If None, an insert evicts."""
     pending_times_ms: Sequence[int] = ()
-    """In a draft, the `$$NOW` times of the statements whose pending writes it applies."""
+    """The `$$NOW` time of each statement of an open transaction, while its uncommitted writes are applied in memory."""
     permits: Permits = NO_PERMITS
     ledger: ClaimLedger | None = None
     """The current command's ledger, if the command writes to a collection with claims."""
     routes: Mapping[str, Route] = field(default_factory=dict)
     """How the current command has reached this shard, for each of its collections that has a shard key."""
     written: list[DocumentWrite] | None = None
-    """While a command is being prepared, its writes so far."""
+    """The writes that the current command has made so far, if it is being prepared for a two-phase commit."""
     strays: dict[tuple[str, bytes], int] | None = None
-    """While a command is being prepared, the latest place of each stray, by collection and id key.
+    """The documents that must move to another shard, because the command being prepared has changed their shard keys.
 
-    A stray is a document whose new shard key value belongs to another shard.
+    Maps (collection, id key) to the hash of the document's latest shard key value. None unless a command is prepared.
     """
     _collection_count: int = field(init=False)
 
@@ -264,7 +266,7 @@ class DatabaseSlice:
             staged.put_meta(staged.keys.meta_key(REVISIONS_BEGIN_META_NAME), b"%d" % staged.revisions_begin)
 
     def record_undo(self, collection: str, id_key: bytes, old: bytes | None, number: int = 0) -> None:
-        """Add an undo record for a value that the current entry overwrites: see `changes.undo`."""
+        """Remember a value that the current log entry overwrites, so that older snapshots can still read it."""
         if self.undo is not None:
             self.undo.append((self.staged.index, collection, id_key, old, number, self.staged.transaction))
 
@@ -414,11 +416,15 @@ class DatabaseSlice:
         staged.put_meta(staged.keys.meta_key(CHANGES_META_NAME), None if log is None else log.encode())
 
     def set_hold(self, hold: Hold | None) -> None:
-        """Store the hold, or remove it if None. Drop the changes that only its removed periods were retaining."""
+        """Store the `Hold`, which retains the changes of migrations for `migrate --undo`, or remove it if None.
+
+        Drop the changes that the old hold retained, unless the new hold or the change log still needs them.
+        """
         staged, before = self.staged, self.hold
         if before is not None:
             last = entry_end_position(staged.index) if self.log is None else self.log.first
-            # Assume VERSION keys, because the range can overlap trimmed changes that have not been swept yet.
+            # The range can include trimmed changes that have not been deleted yet. They may date from a time when
+            # history was on, so assume that they have VERSION keys.
             self._drop_changes(before.first, last if hold is None else min(last, hold.first), has_versions=True)
         if hold != before:
             self.hold = hold

@@ -191,7 +191,8 @@ class DatabaseState:
         if target.participation.stage == SplitStage.RETIRED and self.collections:
             self._hide_collections()
         if self.service is not None:
-            # Reset the undo log after a step of a split, which can move documents without recording undo records.
+            # A step of a split replaces `participation`, and can move documents without adding undo records. The undo
+            # log would then be incomplete, so pass None to reset it.
             records = target.undo if target.participation is self.participation else None
             self.undo_log.append(self.progress.applied_index, records, target.staged.prepared)
         self.participation = target.participation

@@ -64,7 +64,9 @@ class DraftOrder(NamedTuple):
     document stays where it is stored, even if the writes delete and insert it.
     """
     times_ms: Sequence[int] = ()
-    """The `$$NOW` times of the transaction's statements. Validators also accept the writes at these times."""
+    """The `$$NOW` time of each statement in the transaction. A validator that uses `$$NOW` accepts a write if the write
+    is valid at any of these times.
+    """
 
     def encode(self) -> bytes:
         # Omit `times_ms` if it is empty, because a node of 0.6.0 rejects that field.
@@ -155,7 +157,10 @@ class Draft:
         return self._try_inline(run_rewind, wanted) is not None
 
     def restore(self, documents: OldDocuments) -> bool:
-        """Like `rewind`, for documents from the undo log. Return True."""
+        """Put old versions of documents, taken from the undo log, into the draft.
+
+        Always return True, so that `restore_inline` can tell a finished call from an abandoned one.
+        """
         restore_documents(self._target, documents)
         return True
 

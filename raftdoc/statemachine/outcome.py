@@ -104,7 +104,10 @@ class ChangesInfo(NamedTuple):
     byte_count: int = 0
     history: bool = False
     hold: tuple[int, int] | None = None
-    """The `since_ms` and `until_ms` of the `Hold`, if any. A hold can exist while the change log is off."""
+    """Since when and until when the changes of migrations are retained for `migrate --undo`, in milliseconds.
+
+    None if no such changes are retained. They can be retained even while the change log is off.
+    """
 
 
 class IdempotencyUsage(NamedTuple):

@@ -231,7 +231,7 @@ class DatabaseReader:
         yield found
 
     def pin(self) -> None:
-        """See `EngineSnapshot.pin`."""
+        """Make a reader that was opened with `is_deferred` safe to use after later writes."""
         self._snapshot.pin()
 
     def close(self) -> None:

@@ -245,13 +245,13 @@ class StagedWrites:
     session: bytes = b""
     """The `LoggedChange.session` of the writes that are currently being applied."""
     move: tuple[int, str, int] | None = None
-    """The `LoggedChange.move` of the write that is currently being logged."""
+    """If the write being logged moves a document between shards, the fields of its `MoveTag`."""
     needs_author: bool = False
     """Whether the current entry's changes are logged with their authors, as history."""
     is_atomic: bool = False
     """Whether the current command applies all of its writes or none."""
     author: Sequence[Any] = ()
-    """The `LoggedChange.author` of the writes that are currently being applied."""
+    """The author (user and label) that the change log records for the writes that are currently being applied."""
     prepared: Mapping[bytes, TransactionLocks] = field(default_factory=dict)
     """The prepared cross-shard transactions that await their decision. The mapping is replaced, never mutated."""
     gathered: PieceBuffer = EMPTY_PIECE_BUFFER
@@ -267,7 +267,7 @@ class StagedWrites:
     freed_bytes: int = 0
     """The size of the stored values that `first_keys` has scanned. It may differ between replicas."""
     precomputed_key_count: int = 0
-    """The number of index entries that were stored precomputed from the log: see `indexes.long_steps`."""
+    """The number of stored index entries that the leader had computed and sent in the Raft log."""
     effort: int = 0
     _effort_stop: int = field(init=False)
     work_keys: int = 0
@@ -298,7 +298,7 @@ class StagedWrites:
         self.index_bytes = 0
 
     def advance_time(self, time_ms: int) -> None:
-        """Advance the log time within an entry, so that it is not before a causing event in another group."""
+        """Advance the log time to at least `time_ms`, so that later writes do not predate an event in another group."""
         self.progress.log_time_ms = self.time_ms = max(self.time_ms, time_ms)
 
     @property

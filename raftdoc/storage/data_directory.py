@@ -2,7 +2,7 @@
 
     DIR/
       lock                  held by the process that uses the directory
-      open.lock, open.log   present if `raftdoc.open` has used the directory: see `client.lease`
+      open.lock, open.log   present if `raftdoc.open` has run an embedded node in this directory
       format.json           {"format": 7}: the version of this layout; a newer one is rejected
       identity.json         {"cluster", "node", "store", "created_ms"}: whose data this is; never changes
       known_stores.json     {node: store}: the store id that each peer had when it was first seen
@@ -12,7 +12,8 @@
                             again
       known_starts.json     {node: start}: the latest boot id of each peer
       known_addresses.json  {host: [address]}: the last result of DNS for the names of this node and its peers
-      unerased.json         {"groups", "erased_ms", "resume"}: see `ErasureRecord`. Empty if it could not be saved
+      unerased.json         {"groups", "erased_ms", "resume"}: the progress of erasing deleted data from the disk;
+                            empty if it could not be saved
       log/                  segments of the Raft log, and spares
         owner.json          a copy of the identity, and "start": the latest boot id that has used this log
       state/                RocksDB

@@ -82,7 +82,7 @@ class EngineSnapshot(Protocol):
         ...
 
     def pin(self) -> None:
-        """Make a deferred snapshot independent of later writes: see `Engine.snapshot`."""
+        """Make a snapshot that was taken with `is_deferred` safe to use after later writes."""
         ...
 
     def close(self) -> None: ...
@@ -151,7 +151,10 @@ class Engine(Protocol):
     """
 
     precomputed_key_count: int
-    """The number of keys written since the engine was opened that came precomputed in log entries. Set by writers."""
+    """How many of the keys written since the engine was opened were index entries that came ready-made in the Raft log.
+
+    Callers update this count. Such keys are cheap to replay, so they count less towards the next flush.
+    """
 
     shrunk_ranges: ShrunkRanges
     """Where documents were deleted. Writers update this too."""
@@ -195,8 +198,9 @@ class Engine(Protocol):
     def snapshot(self, *, is_deferred: bool = False) -> EngineSnapshot:
         """Return a view of the state as it is now.
 
-        A deferred snapshot is cheaper. Only the writing thread may take one, and must close or `pin` it before its next
-        write. An unpinned snapshot may lose the keys that a `delete_range` deletes.
+        `is_deferred` makes the snapshot cheaper, by postponing the work that isolates it from later writes. Only the
+        writing thread may use this option, and it must close or `pin` the snapshot before its next write. Until it is
+        pinned, such a snapshot may lose the keys that a `delete_range` deletes.
         """
         ...
 

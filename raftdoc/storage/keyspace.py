@@ -24,7 +24,10 @@
     0x46  ARCHIVE        layout (4 B) | key | 0xff | shard (4 B) a DEDUP or ANSWER pair of a retired shard
     0x47  DEDUP_OWNER    user, UTF-8                             the size of its DEDUP_KEPT and DEDUP_SESSION records
 
-So each incarnation of a group is one contiguous range, each kind is one range within it, and documents are sorted by
+In this table, a *ticket* is a rising timestamp that orders the idempotency records for eviction, and a *layout*
+identifies the set of shards between two splits.
+
+Each incarnation of a group is one contiguous range, each kind is one range within it, and documents are sorted by
 id. The id key is order-preserving and self-delimiting (`document.key`), and is opaque to this module. Incarnations
 allow a snapshot to be installed next to the live state, and the old state to be dropped later.
 """

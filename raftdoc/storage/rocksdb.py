@@ -151,7 +151,7 @@ A few deletions of large documents free much space, and a node with a full disk 
 compaction.
 """
 UNTRACKED_SEEKS: Final = 2
-"""A snapshot starts tracking gaps between live keys only after this many seeks. Most queries need no more seeks."""
+"""A snapshot starts caching the gaps between live keys only after this many seeks, because most queries seek less."""
 SEEKS_BEFORE_CACHING_GAP: Final = 4
 """After this many seeks into the same gap, a snapshot finds both ends of the gap and caches them."""
 CACHED_GAPS_MAX: Final = 1024
@@ -381,7 +381,8 @@ class RocksSnapshot:
                 stop = self._move_into_prefix(start, stop)
             if start >= stop:
                 continue
-            # Reuse the iterator for all ranges, unless `prefix` is shorter than the prefix that confines an iterator.
+            # An iterator can be confined to keys that share their first PREFIX_BYTES bytes. If `prefix` is at least
+            # that long, one iterator covers all ranges. Otherwise each range needs its own.
             if iterator is None or len(prefix) < PREFIX_BYTES:
                 iterator = self._take_iterator(start, stop, 0 if reverse else count, reverse=reverse)
                 get_key, get_value, step = iterator.key, iterator.value, iterator.prev if reverse else iterator.next
@@ -703,8 +704,8 @@ class RocksEngine:
             if is_deferred:
                 return snapshot
             snapshot.pin()
-            # Safety: retry if another thread wrote meanwhile, because the snapshot's iterators could show different
-            # states.
+            # Safety: `pin` creates several iterators. If another thread wrote meanwhile, they could show different
+            # states, so try again.
             if db.latest_sequence_number() == sequence_number:
                 return snapshot
 

@@ -19,7 +19,7 @@ class CollectionTemplate(NamedTuple):
     name: str
     options: dict[str, Any]
     batches: list[list[Document]]
-    """The documents in their natural order, with one list for each request."""
+    """The documents in their natural order, split into batches that each fit into one insert request."""
     indexes: list[dict[str, Any]]
 
 
@@ -37,7 +37,7 @@ class DatabaseTemplate:
 
     def create_copy(self, client: Client, name: str) -> Database:
         """Create a database with the template's contents, and return it when its indexes are ready."""
-        # Prefer the target shard count of a split, because a split that a migration started may still be running.
+        # A migration may have started a split that is still running. If so, use the shard count after that split.
         shard_count = self._info.get("split", {}).get("parts") or len(self._info.get("parts", ()))
         database = client.create_database(name, {"parts": shard_count} if shard_count else None)
         exact = database.with_options(exact=True)
@@ -47,8 +47,8 @@ class DatabaseTemplate:
         for collection in self._collections:
             if collection.indexes:
                 exact[collection.name].create_indexes(collection.indexes)
-        # Copy the change log's settings only if they are permanent. Without `always`, a transaction in a migration has
-        # enabled the log temporarily.
+        # Copy the change log's settings only if the log is permanently on (`always`). Otherwise it is on only
+        # temporarily, because a migration ran a transaction.
         if (changes := self._info.get("changes")) and changes["always"]:
             database.keep_changes(changes["keep"], old=changes["old"])
         if quota := self._info.get("quota"):
@@ -71,7 +71,7 @@ def _read_collection(database: Database, info: CollectionInfo) -> CollectionTemp
 
 
 def _fill_collection(database: Database, template: CollectionTemplate) -> None:
-    """Store the options and documents of a collection. Its schema comes last, because old documents may violate it."""
+    """Create a collection and insert its documents. Set its schema last, because old documents may violate it."""
     first = select_creation_time_options(template.options) if template.batches else template.options
     # Save a request: a collection that needs no options is created implicitly by its first write or index.
     if first or not (template.batches or template.indexes):

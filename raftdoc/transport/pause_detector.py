@@ -42,7 +42,7 @@ class PauseDetector:
         self.count = 0
         """The number of long pauses."""
         self.caught_up_ns = self.awake_ns
-        """Until this time, the node is catching up after a pause: a request read earlier may have waited through it."""
+        """Requests that are read before this time may have waited in the socket while the process was paused."""
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:

@@ -110,7 +110,10 @@ class TracedForwardRequest(NamedTuple):
 
 
 class HolderForwardRequest(NamedTuple):
-    """Like TracedForwardRequest, for a command whose ticket lets it pass its own holds: see `node.wait_table`."""
+    """Like TracedForwardRequest, for the command of a writer that has locked documents in the leader's wait table.
+
+    `ticket` identifies the writer, so that the command does not wait for the writer's own locks.
+    """
 
     request: ForwardRequest
     parents: tuple[bytes, ...]
@@ -403,17 +406,17 @@ class LinkReset(NamedTuple):
 
 
 class ClockReading(NamedTuple):
-    """The sender's cluster clock, which precedes the other messages of a frame: see `raftdoc.node.cluster_clock`.
+    """A reading of the sender's hybrid logical clock (`raftdoc.node.cluster_clock`). It comes first in its frame.
 
-    This message is sent even before the cluster reaches version 7, so that the clocks already agree when the first
-    snapshot needs them.
+    This message is sent even before the cluster reaches version 7, so that the nodes' clocks already agree when the
+    first snapshot read needs them.
     """
 
     time: int
 
 
 class ClockRequest(NamedTuple):
-    """Asks for the receiver's cluster clock: see `raftdoc.database.snapshots.peer_clocks`."""
+    """Asks for a reading of the receiver's hybrid logical clock, so that a snapshot can include its latest writes."""
 
     round: int
 

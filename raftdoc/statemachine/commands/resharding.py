@@ -30,9 +30,11 @@ def update_shard_schema(
     collections: Sequence[tuple[str, CollectionDescription]],
     failures: Sequence[tuple[int, str, str]],
 ) -> bytes:
-    """Make a new shard's collections match those of the primary shard, in some ranges of collection ids.
+    """During a split, make a new shard's collections match those of the primary shard.
 
-    Outcome: ok, data = its log index; outdated.
+    Only the collections whose ids are in `bounds` are replaced. It lists the start and the end of each range of ids.
+
+    The outcome is `outdated`, or `ok` with the command's log index as its data.
     """
     fields = tuple(bounds), tuple(collections), tuple(failures)
     return encode(Op.RESHAPE, None, ticket, as_of, previous, next_collection_id, *fields)

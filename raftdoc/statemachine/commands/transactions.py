@@ -104,7 +104,10 @@ def prepare(
 def prepare_arrivals(
     id: bytes, positions: Sequence[Any], departures: Sequence[Any], session: bytes, author: Sequence[Any]
 ) -> bytes:
-    """Add the `Departure`s from other shards to a transaction. Outcome: ok; locked; busy; aborted."""
+    """Encode a PREPARE that locks the documents that a transaction moves to the receiving shard from other shards.
+
+    Each `Departure` describes one document. The outcome code is `ok`, `locked`, `busy` or `aborted`.
+    """
     fields = _transaction_fields(ParticipantShare(session=session), 0, (positions, departures, author))
     return encode(Op.PREPARE, None, *fields, id, ((), ()), needs=Feature.FREE_IDS)
 
@@ -121,14 +124,16 @@ def decide(
     prepared_ms: int | None = None,
     idempotency: Idempotency,
 ) -> bytes:
-    """Commit a transaction that is prepared in `groups`, if the primary shard's own share succeeds.
+    """Commit a transaction that is prepared in `groups`, if the primary shard's own checks and writes succeed.
 
-    `results` holds the encoded result of every write in the request, with None for the primary shard's writes. If
-    `refusal` is given, its code and data become the outcome, unless the idempotency key already has an outcome, or a
-    check or an earlier write in `share` fails. With history, the commit is no earlier than `prepared_ms`.
+    `share` has those checks and writes. `results` has the encoded result of every write in the request, with None for
+    the primary shard's writes. `prepared_ms` is the earliest allowed commit time, for shards that keep history.
 
-    Outcome: as for `transaction`, with all results and {"transaction"}, the id under which it committed; or locked or
-    aborted, which are not recorded under the idempotency key.
+    `refusal` is the code and data of an error that aborts the transaction. It becomes the outcome, unless the
+    idempotency key already has an outcome, or a check or an earlier write in `share` fails.
+
+    The outcome is like that of `transaction`. Its data has the results of all shards, and the committed id in the field
+    "transaction". The outcomes `locked` and `aborted` are not recorded under the idempotency key.
     """
     fields = _transaction_fields(share, bytes_max, answer)
     numbers = tuple(map(tuple, share.numbers))

@@ -47,9 +47,10 @@ class _Targets(NamedTuple):
 def try_apply_batch(
     target: DatabaseSlice, name: str, steps: Sequence[WriteStep], get_change: Callable[[int], ParsedChange]
 ) -> list[StepResult] | None:
-    """Apply steps that are all inserts, all updates or all deletes. Return their results, or None.
+    """Apply steps that are all inserts, all updates or all deletes, and return their results.
 
-    `get_change` returns the command's change at a position.
+    Return None and change nothing if the steps must be applied one by one. `get_change(i)` returns the command's parsed
+    update or filter at position `i`.
     """
     kinds = {step[0] for step in steps}
     collection = target.collection(name) if len(kinds) == 1 else None
@@ -208,7 +209,8 @@ def _log_writes(target: DatabaseSlice, collection: Collection, writes: Iterable[
 def _can_batch(target: DatabaseSlice, collection: Collection, count: int) -> bool:
     if collection.is_capped or collection.is_view:
         return False
-    # Don't batch a prepared command that has a claim ledger, because its vote reports the unique keys of each step.
+    # A `ledger` tracks the keys of unique indexes that span shards. Don't batch a command that has one while it is
+    # being prepared for a two-phase commit, because its vote must report the unique keys of each step separately.
     may_prepare = target.ledger is None and target.staged.progress.feature_level >= Feature.PREPARED_BATCHES
     if target.written is not None and not may_prepare:
         return False

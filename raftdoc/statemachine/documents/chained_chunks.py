@@ -1,8 +1,8 @@
-"""FOLLOWING: applies a chunk of a bulk only if the previous chunk is complete.
+"""Applies FOLLOWING, a command that runs one chunk of a bulk write only if the previous chunk is complete.
 
-This lets a node send the chunks of one bulk without waiting for each outcome: see `database.bulks.chunks_ahead`. The
-condition is read from the previous chunk's idempotency record, so it needs no state of its own, and holds however the
-commands were delayed, reordered or repeated.
+This lets a node send the chunks of one bulk write without waiting for each outcome (`database.bulks.chunks_ahead`). The
+previous chunk's idempotency record shows whether that chunk is complete. So the check needs no state of its own, and is
+correct even if commands are delayed, reordered or repeated.
 """
 
 from __future__ import annotations

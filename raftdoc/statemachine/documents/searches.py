@@ -1,16 +1,16 @@
 """Validates the search of a write by filter, at the moment that the write is applied.
 
 A node searches a snapshot, and proposes the write afterwards. If the write depends on what the search did *not* find,
-its command carries the search's read set: an upsert inserts because nothing matches, and a sorted write takes a
-document because no other match precedes it. The search is still valid if:
+its command carries the search's condition and key ranges. For example, an upsert inserts because nothing matches, and a
+sorted write takes a document because no other match precedes it. The search is still valid if:
 
 - the collection's digest is unchanged, which costs nothing to check; or
 - no document in the searched key ranges was written since and matches the search's condition. Deletions cannot add a
   match, and the write's own step checks the document that was found.
 
 Both tests read only the current state, so they need no change log. The second one has a fixed budget. If the ranges
-exceed it, only the digest can pass, and the proposer has to keep other writes out for a moment
-(`database.waits.reservation`).
+exceed it, only the digest can pass, and the proposer has to keep other writes out for a moment, which
+`database.waits.reservation` implements.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Checks the shard key of each written document: its value is valid, and its place is in this shard.
+"""Checks that each written document has a valid shard key value, and that the value hashes to this shard.
 
-A document whose new value belongs to another shard is a *stray*, and has to move (`transactions.moves`).
+A document whose new value hashes to another shard is called a *stray*. `transactions.moves` moves it to that shard.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ def check_shard_key(
     """Check a document that is about to replace the stored value `old`, in a collection with a shard key.
 
     Raises:
-        CommandRejected: the value is invalid, or another shard has a document with the id.
-        RetryableConflict: the document is a stray, and the command cannot move it.
+        CommandRejected: the shard key value is invalid, or another shard has a document with the same id.
+        RetryableConflict: the shard key value belongs to another shard, and the command cannot move documents.
     """
     field, staged, service = collection.shard_key, target.staged, target.service
     assert field is not None, collection.name
@@ -68,7 +68,8 @@ def check_id_not_elsewhere(target: DatabaseSlice, name: str, id_key: bytes) -> N
         return
     permit = parse_permit(route.bindings.get(id_key))
     if permit is not None and not service.serves_place(permit.place):
-        # If the upsert searched only this shard, add a detail that tells the proposer not to repeat the search.
+        # An upsert that was routed by its shard key searched only this shard, so a second search would miss the other
+        # document again. The detail tells the proposer not to retry.
         data = None if route.place is None else {"detail": TAKEN_ID_DETAIL}
         raise CommandRejected(Outcome(DuplicateKey.code, data=data, time_ms=staged.time_ms))
 
@@ -89,7 +90,7 @@ def _describe_valid_values(field: str) -> str:
 def _check_fixed_value(
     target: DatabaseSlice, collection: Collection, field: str, id_key: bytes, old: bytes | None, document: bytes
 ) -> None:
-    """`check_shard_key` for cluster versions below 7, where a shard key value and an id's place never change."""
+    """Check a document's shard key below cluster version 7, where the value under a given id can never change."""
     target.staged.charge_effort((len(document) + len(old or b"")) // PARSED_BYTES_PER_US)
     value = read_shard_value(document, field)
     # A document from before the collection had its key may have an invalid value, which has to be replaced.

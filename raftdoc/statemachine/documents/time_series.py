@@ -1,6 +1,7 @@
-"""Stores the meta field of a time series in one field order, as MongoDB does.
+"""Sorts the subfields of a time series' meta field by name before a document is stored, as MongoDB does.
 
-Objects with the same fields in different orders are not equal, so one source of measurements would form two series.
+The meta field identifies a series, and objects with the same fields in different orders are not equal. Without sorting,
+the measurements from one source could form two series.
 """
 
 from __future__ import annotations
@@ -17,7 +18,9 @@ from raftdoc.statemachine.refusal import CommandRejected
 
 
 def sort_meta_fields(target: DatabaseSlice, collection: Collection | None, document: bytes) -> bytes:
-    """Sort the subfields of a time series' meta field in a document (normalised JSON). A restore is not sorted.
+    """Return a document (normalised JSON) with the subfields of its time series meta field sorted by name.
+
+    Documents that are being restored from a backup are returned unchanged.
 
     Raises:
         CommandRejected: sorting would change the shard key, by which the write was routed to this shard.
@@ -38,7 +41,7 @@ def sort_meta_fields(target: DatabaseSlice, collection: Collection | None, docum
 def _sort_fields(value: JsonValue) -> JsonValue:
     if isinstance(value, list):
         return [*map(_sort_fields, value)]
-    # Don't sort a tagged scalar or a DBRef, because the order of its fields is fixed.
+    # An object that starts with a `$` field is a DBRef or a scalar such as {"$date": ...}. Its field order is fixed.
     if not isinstance(value, dict) or next(iter(value), "").startswith("$"):
         return value
     return {name: _sort_fields(value[name]) for name in sorted(value)}

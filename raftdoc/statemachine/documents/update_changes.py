@@ -53,7 +53,9 @@ class ParsedChange:
         level: int = CLUSTER_VERSION_MAX,
         collation: Collation | None = None,
     ) -> None:
-        """Parse a change. `now_ms` is log time, `bytes_max` the document size limit, `level` the command's version.
+        """Parse an encoded update or patch.
+
+        `now_ms` is the log time, `bytes_max` the document size limit, and `level` the command's cluster version.
 
         `collation` is the collection's default, if the change is a COLLATED_UPDATE.
 
@@ -71,7 +73,7 @@ class ParsedChange:
         self._body: JsonValue = decode_json(body)
         self._guard: Filter | None = None
         self._row_filter: Filter | None = None
-        """Under a collation, the row filters in the guard. They are evaluated without the collation."""
+        """The row filters (access rules) from the guard, if there is a collation. They must not use that collation."""
         if guard is not None:
             spec, reading = orjson.loads(rewrite_query_for_version(level, guard)), None
             if collation is not None:

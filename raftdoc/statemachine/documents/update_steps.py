@@ -85,7 +85,7 @@ class ChangeKind(IntEnum):
     JSON_PATCH = 1
     MERGE_PATCH = 2
     COLLATED_UPDATE = 3
-    """An UPDATE that compares strings under its collection's default collation: see `with_default_collation`."""
+    """An UPDATE that compares strings under its collection's default collation."""
 
 
 NOT_FOUND_CODE: Final = "document_not_found"
@@ -198,16 +198,16 @@ def encode_change(
 def with_default_collation(change: EncodedChange) -> EncodedChange:
     """Return an UPDATE as a COLLATED_UPDATE. It needs `Feature.COLLATED_CHANGES`.
 
-    Safety: the collation must not apply to row filters, because it could widen them. So the caller's conditions are
-    wrapped in a one-element `$and`, which distinguishes them from row filters that are prepended later: see
-    `split_collated_guard`.
+    Safety: the collation must not apply to row filters (access rules), because they could then match more documents.
+    Row filters are added to the guard later. So wrap the caller's conditions in a one-element `$and`, by which
+    `split_collated_guard` can tell them from the row filters.
     """
     _, body, array_filters, guard = change
     return int(ChangeKind.COLLATED_UPDATE), body, array_filters, guard and b'{"$and":[%b]}' % guard
 
 
 def split_collated_guard(guard: JsonValue) -> tuple[list[JsonValue], JsonValue]:
-    """Return the row filters in the guard of a COLLATED_UPDATE, and the caller's own conditions."""
+    """Split the condition of a COLLATED_UPDATE into its row filters (access rules) and the caller's own filter."""
     match guard:
         case {"$and": [own]}:
             return [], own

@@ -255,7 +255,7 @@ class StepApplier:
         return StepResult(OK, StepFlag.MODIFIED), shown
 
     def _to_stored(self, document: bytes) -> bytes:
-        """Return the document as `write_document` will store it, for the response and for a prepared transaction."""
+        """Return the document in the form that will be stored, so that responses and transaction locks match it."""
         return sort_meta_fields(self._target, self._target.collection(self._name), document)
 
     def _write(self, id_key: bytes, document: bytes, old: bytes | None, operation: Operation = REPLACE) -> StepResult:
@@ -285,7 +285,7 @@ class StepApplier:
         """Return the collection's collation, if it has one.
 
         Raises:
-            InvalidRequest: the replicas may have different versions of ICU, and so could disagree.
+            InvalidRequest: the collection pins no ICU version, so its replicas could compare strings differently.
         """
         collection = self._target.collection(self._name)
         if collection is None or not collection.has_collation:

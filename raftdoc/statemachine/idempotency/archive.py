@@ -4,8 +4,9 @@ A retired shard accepts no writes, so its records are final. After a split they 
 page and in stored form. From then on the primary shard serves retries on the retired shard's behalf, and writes no
 longer depend on that shard. A split never replaces the primary shard, so each record is copied only once.
 
-The records of each retired shard are kept separate. A bulk write leaves a different record under the same key in every
-shard, and its retry must find all of them (`database.bulks.interrupted`).
+The records of each retired shard are kept separate, and are grouped by *layout*: the set of shards that one split
+replaced. A bulk write leaves a different record under the same key in every shard, and its retry must find all of them
+(`database.bulks.interrupted`).
 
     key      ARCHIVE | layout | kind and rest of the original key | 0xff | retired shard
     META     archive/<layout>: the `ArchiveHeader`

@@ -85,7 +85,7 @@ def try_build_batch(
 def compute_step_batch(
     staged: StagedWrites, index: CollectionIndex, id_keys: list[bytes], bodies: list[bytes]
 ) -> EntryBatch | None:
-    """Return the entries of one build step's documents, or None if the index may reject a document."""
+    """Return the index entries for the documents of one index build step, or None if the index may reject one."""
     if index.definition.is_locally_built and index.can_ignore_write(b"".join(bodies)):
         bodies = []
     documents = _decode_documents(staged, [index], bodies, NARROW_BYTES_DIVISOR * BATCH_BYTES_MAX)

@@ -1,11 +1,11 @@
 """Compiles an ordered index into a function that computes the stored entries of many documents in one loop.
 
-The function follows the paths, encodes the common types, and assembles each key and value as `records` describes them.
-Its entries are identical to the key maker's. There is one function for documents without an array on the indexed paths,
-and one for each path at which documents have their array. Unusual documents, and those that the index may reject, are
-left to the key maker.
+The function reads the indexed fields, encodes the common types, and assembles each entry in its stored format. It is a
+fast path for the index's general `KeyMaker`, and produces identical entries. One function is compiled for documents
+without an array on the indexed paths, and one more for each path at which documents have an array. Unusual documents,
+and documents that the index may reject, are left to the `KeyMaker`.
 
-The source depends only on the structure of the index. Field names reach the function as variables.
+The generated source depends only on the structure of the index. Field names reach the function as variables.
 """
 
 from __future__ import annotations
@@ -46,7 +46,8 @@ _ENCODE_FIELD: Final = (
 )
 """Source lines that inline `ascending_field_key` and `needs_exact_value`. `#` stands for the field's number.
 
-Stored dates are valid, so the characters at 19 and 23 show whether a date is in UTC, with seconds or milliseconds.
+Stored dates are always valid, so `text[19::4]` identifies the format: a "Z" at index 19 means UTC with whole seconds,
+and a "Z" at index 23 means UTC with milliseconds.
 """
 _NAMESPACE: Final = {
     "MISSING": MISSING,
@@ -89,7 +90,7 @@ class ComputedEntries:
 def compute_entries(
     index: CollectionIndex, id_keys: list[bytes], documents: list[dict[str, Any]], charge: Callable[[int], None]
 ) -> tuple[ComputedEntries, Sequence[int]]:
-    """Return the entries of stored documents, and the positions of the documents that are left to the key maker.
+    """Return the documents' index entries, and the positions of the documents that need the general `KeyMaker`.
 
     `charge` is called with a number of entries before they are computed. It may raise to abort the work.
     """
@@ -167,14 +168,15 @@ def _compile(
 
 
 def _generate_field(number: int, depths: range, on_array: list[str], is_descending: bool) -> list[str]:
-    """Return the lines that follow the names at `depths` of a field's path, and encode the value.
+    """Return source lines that read one indexed field and encode its value. `on_array` runs if the value is an array.
 
-    The lines start from the document if `depths` starts at 0, and otherwise from an array element.
+    `depths` are the positions of the path components to follow. The lines start from the document if `depths` starts at
+    0, and otherwise from an array element.
     """
     lines = ["value# = element"] if depths.start else []
     for at in depths:
-        # If the path runs into an array, keep the array as the value, for the check below. But a field of an array
-        # nested in the expanded array is MISSING.
+        # If the path meets an array, keep that array as the value, so that the `kind is list` test below finds it. The
+        # exception is an element that is itself an array: it has no fields, so the value is MISSING.
         otherwise = "MISSING" if at == depths[0] else "value# if type(value#) is list else MISSING"
         nested = f"value#.get(name#_{at}, MISSING) if type(value#) is dict else {otherwise}"
         lines.append(f"value# = {nested if at else 'document.get(name#_0, MISSING)'}")

@@ -1,4 +1,7 @@
-"""Finds a document with a given index key. Used by a transaction's early checks and the option `prepare_unique`."""
+"""Finds a document that has a given index key, even in an index that is not unique yet.
+
+Transactions use this to detect duplicate keys before they commit, and so do indexes with the option `prepare_unique`.
+"""
 
 from __future__ import annotations
 

@@ -1,11 +1,11 @@
-"""The long steps of a build, whose entries the leader computes once and puts into the log.
+"""Long steps of an index build: the leader computes their index entries once, and sends them through the Raft log.
 
 Reading and decoding the documents is most of the work of a step. The leader has to read them anyway, to find the end of
-the step. So it also computes their entries, and every replica only stores those.
+the step. So it also computes their entries, and the replicas only have to store them.
 
-A write can enter the log between the leader's read and the step. So the step has the digest of the documents that the
-leader saw. If the collection has another digest at apply, the replicas ignore the entries and compute their own.
-Either way they store the same bytes.
+A write can enter the log between the leader's read and the step. So the step carries the collection's digest at the
+time of the read. If the digest differs when the step is applied, the replicas ignore the leader's entries and compute
+their own. Either way they store the same bytes.
 """
 
 from __future__ import annotations
@@ -51,8 +51,8 @@ class LongStep:
         """`staged` is a read-only view of the applied state."""
         self._staged, self._prefix = staged, collection.prefix
         self._documents_max = scale_step_documents(collection, build.ref, INDEX_LONG_STEP_DOCUMENTS_MAX)
-        # Copy the index with a new key maker, which threads must not share, and without the prefix, which the log
-        # omits.
+        # The copy needs its own key maker, because `compute` may run in another thread. Its prefix is empty, because
+        # the keys are sent through the log without the prefix.
         self._index = replace(index, maker=index.definition.create_key_maker(), prefix=b"")
         self._index_prefix = index.prefix
         # Safety: take the digest and open the scan together. A scan sees the state at its creation, so the two agree.
@@ -60,7 +60,10 @@ class LongStep:
         self._scan = staged.engine.scan(self._prefix + build.built_to, prefix_stop(self._prefix))
 
     def compute(self, level: int) -> tuple[bytes | None, StepEntries | None]:
-        """Return the step's end, as `find_step_end` does, and its entries, or None if apply must compute them."""
+        """Return the id key at which the step ends (None at the end of the collection), and the step's entries.
+
+        The entries are None if each replica must compute them itself when it applies the step.
+        """
         id_keys, bodies, stop = self._read_documents()
         index = self._index
         if level < Feature.PRECOMPUTED_STEPS or index.definition.prepare_unique:
@@ -104,7 +107,10 @@ class LongStep:
 def try_store_step_entries(
     staged: StagedWrites, collection: Collection, index: CollectionIndex, step: StepEntries
 ) -> bool:
-    """Store the leader's precomputed entries. Return False if they are stale, or if a key is already taken."""
+    """Store the entries that the leader has computed for a build step.
+
+    Return False if the collection has changed since, or if the entries may violate a uniqueness constraint.
+    """
     if not step.is_current(collection) or index.definition.prepare_unique:
         return False
     staged.charge_effort(len(step.keys) * STORED_ENTRY_EFFORT * (1 + index.definition.unique))

@@ -90,7 +90,10 @@ def read_stored_entries(
     after: tuple[bytes, bytes] | None,
     reverse: bool,
 ) -> RangesRead:
-    """Like `DocumentReader.read_entries`, but return the entries as they are stored."""
+    """Return up to `count` undecoded entries in `ranges`, and how many of the ranges are exhausted.
+
+    If `after` is given, the read continues after the entry with that value key and id key.
+    """
     if after is not None:
         place = index.encode_entry(*after, b"")[0].removeprefix(index.prefix)
         ranges = [clip_range(bounds, place if reverse else place + b"\0", reverse) for bounds in ranges]
@@ -98,7 +101,7 @@ def read_stored_entries(
 
 
 def get_entries(index: CollectionIndex, snapshot: EngineSnapshot, ranges: KeyRanges) -> list[IndexEntry]:
-    """See `DocumentReader.get_entries`."""
+    """Look up entries of a unique index. Each range must cover exactly one complete key."""
     prefix = index.prefix
     keys = [prefix + start for start, _ in ranges]
     return parse_entries(index, filter(itemgetter(1), zip(keys, snapshot.get_many(keys), strict=True)))

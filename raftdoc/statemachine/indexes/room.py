@@ -27,7 +27,10 @@ def charge_entries(staged: StagedWrites, id_key: bytes, entries: dict[bytes, byt
 
 
 def batch_charge_bytes(staged: StagedWrites, index: CollectionIndex, several: dict[bytes, bytes]) -> int:
-    """Return what `charge_entries` would charge for the stored entries of documents that have several entries each."""
+    """Return how many bytes `several` adds to the log entry's memory budget for index entries.
+
+    `several` has the stored entries of documents with more than one entry each. A document with one entry is free.
+    """
     if not several or staged.progress.feature_level < Feature.ENTRY_BUDGETS:
         return 0
     return measure_entries(several) + len(several) * (ENTRY_OVERHEAD_BYTES - len(index.prefix) - KEY_LENGTH.size)

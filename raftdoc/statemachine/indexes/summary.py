@@ -20,7 +20,10 @@ class IndexSummary:
         self.unique_fields = [frozenset(dict(index.fields)) for index in definitions if index.unique]
         """The paths of each unique index."""
         self.covered_fields: list[frozenset[str]] | None = None
-        """The top-level fields of each index. None if an index can reject a document because of other fields."""
+        """For each index, the top-level fields that it reads.
+
+        None if any index is partial, or is neither ordered nor hashed. Other fields may then make it reject a document.
+        """
         if all(index.partial is None and index.kind in (ORDERED_KIND, HASHED_KIND) for index in definitions):
             self.covered_fields = [
                 frozenset([path.partition(".")[0] for path, _ in index.fields]) for index in definitions

@@ -58,7 +58,7 @@ class IndexWorkReads:
         return 0, 0
 
     def find_step_end(self, build: IndexBuild, *, documents_max: int, bytes_max: int) -> bytes | None:
-        """Return the end of the build step that starts at `built_to`, or None for the end of the collection.
+        """Return the id key at which the build's next step ends, or None if the step reaches the last document.
 
         If the build has so far seen several entries per document, `documents_max` is scaled down accordingly.
         """
@@ -72,7 +72,7 @@ class IndexWorkReads:
         return None
 
     def begin_long_step(self, build: IndexBuild) -> LongStep:
-        """Return the long step that starts at `built_to`. The build must be running."""
+        """Return a running build's next step, for which the leader will compute the entries for all replicas."""
         state = self._state
         collection = state.collections[build.ref.collection]
         index = collection.find_index_by_id(build.ref.index_id)
@@ -80,7 +80,10 @@ class IndexWorkReads:
         return LongStep(StagedWrites(state.engine, state.keys, state.progress), collection, index, build)
 
     def discard_if_stale(self, ref: IndexRef, entries: StepEntries | None) -> StepEntries | None:
-        """Return a step's entries, or None if the collection has changed: stale entries may hold erased data."""
+        """Return a build step's precomputed entries, or None if the collection has changed since they were computed.
+
+        Stale entries must stay out of the Raft log, because they may contain data that has been erased since.
+        """
         collection = self._state.collections.get(ref.collection)
         return entries if entries and collection and entries.is_current(collection) else None
 

@@ -1,17 +1,18 @@
-"""Reads the next step of a split's copy from one snapshot of an old group.
+"""Reads the documents that a split copies next from an old group to the new shards. Each step reads one snapshot.
 
-A step carries the current versions of documents: first those that appear in the change log after the cursor, then the
-next ones above the cursor's watermark (the *scan*). Only ids are taken from the log, so a step may safely be applied
-twice, or after a later step was lost.
+A cursor records the progress: a position in the change log, and a *watermark*, the last document key that was scanned.
+A step carries the current versions of the documents that were changed after that position, and then of the next
+documents above the watermark (the *scan*). Only ids are taken from the log, so a step may safely be applied twice, or
+after a later step was lost.
 
 The scan has its own budget, STEP_BYTES or a third of the step, so writers cannot starve it. A document that is inserted
-above the watermark is left to the scan, and its size moves from the log's budget to the scan's. So as long as the copy
-keeps up with the log, the scan gains in each step, even against writers that append to a collection.
+above the watermark is left to the scan, whose budget grows by the size of that document. So as long as the copy keeps
+up with the log, the scan gains in each step, even against writers that append to a collection.
 
-With a shard key, a document goes to its place, and its binding to its home. An earlier version of the document may have
-had another shard key value, and its next version may come from another old shard, whose steps can overtake this
-shard's. The revisions of an id only rise, so the new shards keep the version with the highest revision, and a logged
-update or delete instructs every new shard to remove any copy below its revision.
+With a shard key, a document goes to the shard that its key value hashes to. Its *binding*, the record by which its id
+finds that shard, goes to the shard that the id hashes to. The key value can change, so versions of one document may
+come from different old shards, in any order. Later versions always have higher revisions. So the new shards keep the
+version with the highest revision, and a logged update or delete makes every new shard remove any older copy.
 """
 
 from __future__ import annotations
@@ -102,7 +103,9 @@ class _StepDocuments:
     """The stored values by collection id and id key. None means that the document does not exist."""
     collections: dict[int, Collection] = field(default_factory=dict)
     superseded: dict[tuple[int, bytes], int] = field(default_factory=dict)
-    """With a shard key, the revision of the last logged update or delete, by collection id and id key."""
+    """The revision of the last logged update or delete, by collection id and id key. The new shards remove older copies
+    of these documents. Only for collections with a shard key.
+    """
     byte_count: int = 0
     deferred_bytes: int = 0
     """The size of the inserts that were left to the scan."""
@@ -158,11 +161,11 @@ class SplitExport:
     ) -> CopyStep:
         """Return the step that follows a cursor. The change log must still have all changes after the cursor.
 
-        `scan_factor` multiplies STEP_BYTES. `placing` has the ids of the collections that the split places by their new
-        shard keys.
+        `scan_factor` multiplies STEP_BYTES. `placing` has the ids of the collections whose new shard keys take effect
+        with this split.
 
         Raises:
-            InvalidDocument: a document from before its collection had a shard key has an invalid value.
+            InvalidDocument: a document that predates its collection's shard key has an invalid shard key value.
         """
         found = _StepDocuments(scan_bytes=STEP_BYTES * scan_factor)
         position = self._collect_changes(since, found)
@@ -205,8 +208,8 @@ class SplitExport:
         if collection is None:
             return True
         key = self._keys.document_key(collection.id, change.id_key)
-        # Safety: copy deletes and possible moves even above the watermark. A new shard may be ahead of this cursor, and
-        # already have the document.
+        # Safety: copy deletes, and updates that may have changed the shard key, even if the scan has not reached the
+        # document yet. A new shard may be ahead of this cursor, and so already have an old version to remove.
         may_move = self._has_free_ids and change.operation != "insert"
         if _has_shard_key(collection) and (change.document is None or may_move):
             is_known = (collection.id, change.id_key) in found.superseded
@@ -280,7 +283,7 @@ class SplitExport:
 
 
 def _has_shard_key(collection: Collection) -> bool:
-    """Return whether a shard key places a collection now, or will after a split."""
+    """Return whether a collection is distributed by a shard key now, or will be after a split."""
     return collection.shard_key is not None or collection.bindings is not None
 
 
@@ -320,7 +323,8 @@ def _compute_shard_claims(found: _StepDocuments, shard_count: int, places: Mappi
         if not any(index.definition.rejects_duplicates for index in found.collections[id_].indexes):
             continue
         bodies = [(key, value[DOCUMENT_HEADER.size :]) for key, value in documents.items() if value is not None]
-        # Include the claims of local indexes, because such an index may not be local under the split's new placement.
+        # A local unique index needs no cross-shard claims on its keys, because equal keys are always in one shard.
+        # Include its claims anyway: that may no longer be true once the split has redistributed the documents.
         for table, holdings in compute_claims(found.collections[id_], bodies, includes_local=True).items():
             for holding in holdings:
                 its = claims[shard_of(hash_of(holding[0]), shard_count)]

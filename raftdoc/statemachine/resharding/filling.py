@@ -99,7 +99,10 @@ def _find_collections(target: DatabaseSlice, scope: Sequence[tuple[int, str]]) -
 
 
 def _select_newer(target: DatabaseSlice, collection: Collection, items: Sequence[Any]) -> list[Any]:
-    """Return the id keys and values that are newer than the stored copies. A bare revision deletes an older copy."""
+    """Return the items that are newer than the stored documents. Both lists alternate between id keys and values.
+
+    An integer value is the revision at which the document was removed. It is returned as None, which means delete.
+    """
     id_keys, newer = items[::2], list[Any]()
     stored = target.staged.get_many([collection.prefix + id_key for id_key in id_keys])
     for id_key, value, old in zip(id_keys, items[1::2], stored, strict=True):
@@ -113,7 +116,10 @@ def _select_newer(target: DatabaseSlice, collection: Collection, items: Sequence
 def _store_copied_binding(
     target: DatabaseSlice, collection: Collection, id_key: bytes, place: int | None, revision: int | None
 ) -> None:
-    """Store or remove a binding, unless the stored one is newer. The document's revision serves as the ballot."""
+    """Store or remove the record of which shard has an id's document, unless the stored record is newer.
+
+    The document's revision becomes the record's version number (`ballot`).
+    """
     old = read_binding(target.staged, target.staged.keys, collection.id, id_key)
     if old is None or revision is None or old.ballot < revision:
         store_binding(target.staged, collection, id_key, None if place is None else Binding(place, revision or 0))
@@ -180,6 +186,7 @@ def _continue_change_log(target: DatabaseSlice, logs: Sequence[Sequence[Any]], g
         action = ChangesAction.KEEP if any(are_kept) else ChangesAction.FOLLOW
         configure_log(target, action, any(have_old), max(kept_ms), any(any(log[3:4]) for log in logs))
     if holds := [log[4:] for log in logs if log[4:]]:
-        # If any old group had no hold, the held changes have a gap, so the new hold counts as starting now.
+        # A hold retains the changes of migrations for `migrate --undo`. If any old group had no hold, some of those
+        # changes are missing, so the new hold is complete only from now on.
         since_ms = max(each[0] for each in holds) if len(holds) == group_count else target.staged.time_ms
         extend_hold(target, since_ms, min(each[1] for each in holds))

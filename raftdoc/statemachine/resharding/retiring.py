@@ -38,21 +38,24 @@ def place_keys(target: DatabaseSlice, command: Command) -> Outcome:
     own, service, time_ms = target.participation, target.service, target.staged.time_ms
     if (command.split,) > own.placing[:1]:
         waiting = [each for each in target.collections().values() if "awaits_split" in orjson.loads(each.options)]
-        # Safety: wait until all shards have these collections' new options, because each shard copies by its own
-        # options.
+        # Safety: wait until every shard has received the new options of these collections. Each old shard uses its own
+        # copy of the options to choose the new shard of a document.
         if service is not None and not service.unsettled.keys().isdisjoint([each.name for each in waiting]):
             raise RetryableConflict(Outcome(LOCKED, time_ms=time_ms))
         ids = [] if command.is_late else sorted([each.id for each in waiting])
         if service is None and target.staged.progress.feature_level >= Feature.FREE_IDS:
-            # Add the unused collection id 0 to mark that a split is running, during which no collection may become
-            # `whole`.
+            # No collection has the id 0. It marks that a split is running, which blocks changes to the collection
+            # option `whole` (keep all documents in one group).
             ids.append(0)
         target.set_participation(own := own._replace(placing=(command.split, *ids)))
     return Outcome(OK, data=own.placing[1:], time_ms=time_ms)
 
 
 def placed_options(collection: Collection, layout: int) -> bytes:
-    """Return a collection's options after the split into `layout` has applied its new placement."""
+    """Return a collection's options as they will be once a split has redistributed its documents.
+
+    `layout` identifies the set of shards that the split creates.
+    """
     options = orjson.loads(collection.options)
     before = {"placed_before": options["placed_as"]} if "placed_as" in options else {}
     return encode_collection_options(without_key_state(options) | {"placed_by_split": layout} | before)

@@ -71,14 +71,21 @@ class RetiredGroupState(NamedTuple):
     """A revision base that makes new revisions higher than all of this group's revisions."""
     time_ms: int
     log: tuple[Any, ...] | None
-    """The change log's settings: (kept without readers, has old documents, retention in ms). With history or a hold,
-    the setting `history` follows, and then the hold's `since_ms` and `until_ms`. If the log is disabled, the
-    retention is 0, and without a hold the field is None.
+    """The change log's settings, as a tuple of up to six elements:
+
+    1. Whether the log stays on without readers.
+    2. Whether the log stores old documents.
+    3. The retention in ms, or 0 if the log is off.
+    4. Whether the log keeps history. Omitted if it does not and nothing follows.
+    5. Since when the changes of migrations are retained for `migrate --undo`. Omitted if none are.
+    6. Until when they are retained. Omitted together with 5.
+
+    None if the log is off and no such changes are retained.
     """
 
     @property
     def retention_ms(self) -> int:
-        """How long the group retains changes, under its log settings or a hold. 0 if it retains none."""
+        """How long the group retains changes, for its change log or for `migrate --undo`. 0 if it retains none."""
         return 0 if self.log is None else int(max(self.log[2], CHANGES_HOLD_MS if self.log[4:] else 0))
 
 

@@ -1,4 +1,8 @@
-"""Applies BIND and REBIND in an id's home shard, and REVOKE_IDS in its bound shard. `bindings` has the rules."""
+"""Applies the commands that maintain *bindings*, which record the shard of each id in a collection with a shard key.
+
+BIND and REBIND run in the shard that the id hashes to, which stores the binding. REVOKE_IDS runs in the shard that the
+binding points to. The module `bindings` describes the protocol.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +41,9 @@ def bind(target: DatabaseSlice, command: Command) -> Outcome:
     ballot = staged.allocate_revisions() if staged.progress.feature_level >= Feature.FREE_IDS else 0
     granted = {id_key: Binding(places[id_key], ballot) for id_key in new}
     for id_key, old in bound.items() if ballot else ():
-        # Don't renew the ballot for a writer that wants another place, or competing takeovers could all keep failing.
+        # Renew the binding's version (`ballot`) only for a writer that accepts its current shard. Moving an id to
+        # another shard requires an unchanged ballot, so otherwise two writers that try it could block each other
+        # forever.
         if old is not None and old.target is None and places[id_key] in (None, old.place):
             granted[id_key] = old._replace(ballot=ballot, vacant_ms=0)
     for id_key, binding in granted.items():
@@ -54,12 +60,13 @@ def rebind(target: DatabaseSlice, command: Command) -> Outcome:
         if old is not None and old.ballot == expected:
             if fields is not None:
                 new = Binding(*fields)
-                # A vacant binding keeps its old, voided ballot, so that it cannot serve as a permit.
+                # `vacant_ms` means that the bound shard has no such document, and has revoked the old ballot. Keep that
+                # ballot, so that the binding does not authorise the shard to create the document.
                 new = new._replace(ballot=expected if new.vacant_ms else ballot)
             store_binding(staged, collection, id_key, new)
         results.append(new)
-    # Raise the idempotency horizon. Once a binding is removed, retries reach the home, which must reject the old keys
-    # whose records the bound shard has evicted.
+    # Once an id's binding is removed, retries for that id come to this shard instead of the shard that it was bound to.
+    # So adopt that shard's horizon, to reject the old idempotency keys whose records it has already evicted.
     horizon_ms = min(command.horizon_ms, staged.time_ms - IDEMPOTENCY_KEY_AGE_MS_MIN)
     staged.progress.request_horizon_ms = max(staged.progress.request_horizon_ms, horizon_ms)
     return _report_bindings(target, collection, results, ballot)
@@ -87,7 +94,10 @@ def revoke_ids(target: DatabaseSlice, command: Command) -> Outcome:
 
 
 def follow_shard(target: DatabaseSlice, position: ShardPosition) -> None:
-    """Order this shard's later writes after a position in another shard. A savepoint cannot undo this."""
+    """Make this shard's later writes come after a position in another shard, in both revisions and change feeds.
+
+    Rolling back to a savepoint does not undo this.
+    """
     staged = target.staged
     if (
         lag := (position.revision >> REVISION_ORDINAL_BITS) - (staged.allocate_revisions(0) >> REVISION_ORDINAL_BITS)
@@ -99,7 +109,7 @@ def follow_shard(target: DatabaseSlice, position: ShardPosition) -> None:
 
 
 def _find_collection(target: DatabaseSlice, route: Route, homed: Iterable[bytes]) -> Collection:
-    """Return the collection of a route. Raise RetryableConflict unless this shard is the home of these ids."""
+    """Return a route's collection. Raise RetryableConflict if the route is outdated or an id hashes elsewhere."""
     service, collection, id_keys = target.service, target.collection(route.collection), [*homed]
     if (
         service is None

@@ -1,15 +1,16 @@
-"""Keeps `_id` unique, and lets an id alone find its document, in a collection that is placed by a shard key.
+"""Keeps `_id` unique across shards, and finds a document by its id alone, in a collection with a shard key.
 
-A document is stored in the shard of its value's *place* (`document.shard_hash`). An id's *home* is the shard that would
-have it without a key. The home stores a *binding* from the id to a place.
+A *place* is the hash of a shard key value, and determines the shard that stores the document. An id's *home* is the
+shard that the id itself hashes to. The home stores a *binding*, which maps the id to a place and so to a shard.
 
     INDEX key                                   value
     collection id | BINDINGS_ID | id key        place (4 B) | ballot (8 B) | msgpack of the other fields, if any is set
 
-A command carries what the home has reported as a *permit*. A binding has a *ballot*, which rises whenever the home
-grants it, and each shard has a *floor* for each home. A permit is void once its ballot is below that floor. As in
-Paxos, one number thus revokes a permit that may still be in flight, without a clock and without a record for the id.
-Raising the floor also voids the permits of other ids, which are simply requested again.
+A *permit* is a copy of a binding that a command carries, as proof that the receiving shard may create the document. A
+binding has a version number, its *ballot*, which rises whenever the home grants a permit. For each home, every shard
+stores a *floor*, the lowest ballot that it accepts. A permit with a lower ballot is *void*. As in Paxos, raising one
+number thus revokes a permit that may still be in flight, without a clock and without a record for the id. Raising the
+floor also voids the permits of other ids, which are simply requested again.
 
 1. A shard creates a document, or records that an id has none, only with a valid permit. A home needs none for an
    unbound id, nor does a request with a filter on one value. A command that lacks one returns UNBOUND, and the router
@@ -21,10 +22,10 @@ Raising the floor also voids the permits of other ids, which are simply requeste
 4. Before a shard gets an id from another one, it *follows* that shard: its revisions become higher, and it logs a
    marker at which feeds wait. So the ETags of an id never repeat, a split knows the newest version, and events are in
    order.
-5. All attempts of a request meet one idempotency record. A binding lists its `formers`, and a request by id looks its
-   key up in them and in the home (`database.writes.locator`). An attempt that was routed by an earlier binding is
-   rejected even if the document has returned, because `Permit.seen` is below the floor.
-6. Permits hold for one collection id and one layout.
+5. All attempts of a request find the same idempotency record. A binding lists the id's earlier shards (`formers`), and
+   a request by id looks its key up in them and in the home (`database.writes.locator`). An attempt that was routed by
+   an earlier binding is rejected even if the document has returned, because `Permit.seen` is below the floor.
+6. A permit is valid for only one collection id, and only until the next split.
 
 `database.shards.sweeper` removes the bindings that have no document. Below cluster version 7, a binding is only a
 place, and never changes.
@@ -52,9 +53,10 @@ from raftdoc.storage.keyspace import GroupKeys
 UNBOUND: Final = "unbound"
 """The outcome code for a command that lacks bindings. It is not recorded. Its data is the fields of a BIND."""
 MOVING: Final = "moving"
-"""The outcome code for a command that would move documents whose bindings have no matching `target` yet.
+"""The outcome code for a command that would move documents to other shards, before their bindings announce the move.
 
-The outcome is not recorded. Its data is a place of this shard, and [[collection, shard key, id key, new place]].
+The outcome is not recorded under the idempotency key. Its data is a hash that identifies this shard, and a list of
+[collection, shard key, id key, hash of the new shard key value].
 """
 PLACE_BYTES: Final = 4
 BALLOT_END: Final = PLACE_BYTES + 8
@@ -94,7 +96,7 @@ def _find_created_place(step: WriteStep, shard_key: str) -> int | None:
 def read_binding(
     reads: EngineReads | StagedWrites, keys: GroupKeys, collection_id: int, id_key: bytes
 ) -> Binding | None:
-    """Return the binding that this shard stores for an id, or None."""
+    """Return this shard's stored record of which shard has the document with an id, or None."""
     stored = reads.get(keys.index_prefix(collection_id, BINDINGS_ID) + id_key)
     return None if stored is None else decode_binding(stored)
 
@@ -111,14 +113,17 @@ def _encode_binding(binding: Binding) -> bytes:
 
 
 def report_binding(binding: Binding | None, home: int, seen: int, level: int) -> Binding | int | None:
-    """Return a binding in the form in which its home reports it. Below cluster version 7, that is only the place."""
+    """Return a binding for a response, with the reporting shard (`home`) and its current revision (`seen`) added.
+
+    Below cluster version 7, return only `place`, the hash that identifies the document's shard.
+    """
     if binding is None or level < Feature.FREE_IDS:
         return None if binding is None else binding.place
     return Binding(*binding[:-2], home, seen)
 
 
 def read_floors(staged: StagedWrites) -> dict[int, int]:
-    """Return the lowest valid ballot of each home."""
+    """Return the lowest binding version (ballot) that this shard still accepts, by the shard that issues it."""
     stored = staged.get(staged.keys.meta_key(FLOORS_META_NAME))
     return {} if stored is None else dict(msgpack.unpackb(stored))
 
@@ -132,12 +137,13 @@ def raise_floors(staged: StagedWrites, floors: Iterable[Sequence[int]]) -> None:
 
 
 def is_void(permit: Permit, floors: Mapping[int, int]) -> bool:
-    # A permit of cluster version 6 does not name its home, so any floor voids it.
+    # `floors` has the lowest valid ballot for each issuing shard (`home`). A permit from cluster version 6 does not
+    # name its issuer, so it is void as soon as any floor exists.
     return permit.ballot < floors.get(permit.home, 0) if permit.home else bool(floors)
 
 
 def store_binding(staged: StagedWrites, collection: Collection, id_key: bytes, binding: Binding | None) -> None:
-    """Store or remove a binding."""
+    """Store an id's binding, or remove it if None, and update the collection's count and digest of bindings."""
     assert collection.bindings is not None, collection.name
     key = staged.keys.index_prefix(collection.id, BINDINGS_ID) + id_key
     old, new = staged.get(key), binding and _encode_binding(binding)
@@ -173,8 +179,8 @@ def merge_routes(known: Mapping[str, Route], routes: Iterable[Sequence[Any]]) ->
     merged = dict(known)
     for route in map(Route._make, routes):
         if (other := merged.get(route.collection)) is not None:
-            # The later route wins, except that it never unbinds an id of cluster version 6, where bindings are
-            # permanent.
+            # The later route wins, with one exception: an int is a binding from cluster version 6, which is permanent.
+            # Keep it even if the later route reports the id as unbound.
             bound = {
                 key: place
                 for key, place in other.bindings.items()

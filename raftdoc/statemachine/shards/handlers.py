@@ -111,7 +111,7 @@ def _require_own_documents(
 
 
 def _run_or_undo(handler: Handler[DatabaseSlice], target: DatabaseSlice, command: Command) -> Outcome:
-    """Run a bulk, and undo its earlier steps if a later one turns out to move its document."""
+    """Run a bulk write. Roll back its earlier steps if a later one must be retried, such as a move to another shard."""
     savepoint = target.savepoint()
     try:
         return handler(target, command)
@@ -291,7 +291,10 @@ def _record_index_request(target: DatabaseSlice, name: str, index_name: str) -> 
 
 
 def set_changes_on_primary(target: DatabaseSlice, command: Command) -> Outcome:
-    """Apply SET_CHANGES, and mark changed settings for sending to the shards. Readers and holds are not forwarded."""
+    """Apply SET_CHANGES in the primary shard, and schedule any new change log settings to be sent to the other shards.
+
+    Only the actions KEEP and STOP are passed on in this way.
+    """
     if command.action in (ChangesAction.KEEP, ChangesAction.STOP):
         _mark_unsettled(target, LOG_SETTINGS)
     return set_changes(target, command)

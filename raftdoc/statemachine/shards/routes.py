@@ -1,4 +1,8 @@
-"""Applies ROUTED, and checks that a command has the permits for its ids. See `bindings` for the rules."""
+"""Checks that a command on a collection with a shard key has reached the shard that is responsible for its ids.
+
+The command arrives wrapped in ROUTED, with a *permit* for each id: a copy of the record that binds the id to a shard.
+The module `bindings` describes the protocol.
+"""
 
 from __future__ import annotations
 
@@ -40,13 +44,13 @@ def apply_routed(target: DatabaseSlice, command: Command) -> Outcome:
             raise build_moved_error(target, collection)
         for id_key, permit in route.bindings.items():
             if permit is None:
-                # Check here that the id is still unbound, because the command may record "no match" without naming the
-                # id.
+                # The proposer found the id bound to no shard. Verify that now, because the inner command may only
+                # record a "no match" result, in which case it names no id for later checks to see.
                 bound = read_binding(staged, staged.keys, collection.id, id_key)
                 is_outdated = bound is not None and (bool(bound.formers) or not service.serves_place(bound.place))
             else:
-                # Safety: reject an old permit. The document may have left and come back, while another attempt ran in
-                # the other shard.
+                # Safety: reject a request that was routed before this shard last revoked bindings. The document may
+                # have moved away and back since, and another attempt of the request may have run in the other shard.
                 is_outdated = type(permit) is not int and _predates_floor(target, Permit(*permit))
             if is_outdated:
                 raise build_moved_error(target, collection)
@@ -99,7 +103,7 @@ def check_bindings(target: DatabaseSlice, command: Command, collections: Many[Co
 
 
 def _has_all_permits(target: DatabaseSlice, route: Route, id_keys: Sequence[bytes]) -> bool:
-    """Return whether every id has a valid permit for this shard, so that no further check is needed."""
+    """Return whether the route proves that every id is bound to this shard, so that no further check is needed."""
     service, staged = target.service, target.staged
     if not route.bindings or service is None or staged.progress.feature_level < Feature.FREE_IDS:
         return False
@@ -115,12 +119,15 @@ def _has_all_permits(target: DatabaseSlice, route: Route, id_keys: Sequence[byte
 def _bind_own_ids(
     target: DatabaseSlice, collection: Collection, route: Route, lacking: dict[bytes, int | None]
 ) -> dict[bytes, int | None]:
-    """Bind the unbound ids whose home is this shard, which saves a BIND. Return the ids that still lack a permit."""
+    """Bind the unbound ids that hash to this shard, which saves the proposer a separate BIND command.
+
+    Return the part of `lacking` for which the proposer must still send BIND.
+    """
     staged, service = target.staged, target.service
     assert service is not None, collection.name
     if target.strays is not None:
-        # Safety: bind nothing during a MOVE. It rolls back its command's writes, so the binding would be lost while the
-        # document still commits.
+        # Safety: bind nothing while a command is prepared for a two-phase commit. Preparing rolls back the command's
+        # changes and later commits only its documents, so the binding would be lost.
         return lacking
     rest, ballot = {}, 0
     for id_key, place in lacking.items():
@@ -150,7 +157,10 @@ def require_route(target: DatabaseSlice, collection: Collection) -> None:
 def _list_lacking_permits(
     target: DatabaseSlice, collection: Collection, route: Route, uses: dict[bytes, IdUse], steps: Sequence[WriteStep]
 ) -> dict[bytes, int | None]:
-    """Return the ids that the proposer must BIND before this shard can run the steps, each with its wanted place."""
+    """Return the ids for which the proposer must send BIND before this shard can run the steps.
+
+    Each id maps to a hash that identifies the shard to bind it to, or to None if an unbound id should stay unbound.
+    """
     staged, service, lacking = target.staged, target.service, dict[bytes, int | None]()
     assert service is not None, collection.name
     floors, created = None, {step[1] for step in steps if creates_document(step)}
@@ -162,7 +172,8 @@ def _list_lacking_permits(
                 raise build_moved_error(target, collection)
             continue
         if (use.is_insert_only and use.place is None) or (route.place is not None and not creates):
-            # No permit is needed: the shard key value is invalid, or the filter matches only documents of this shard.
+            # The id needs no binding: either the insert will fail for its invalid shard key value, or the filter can
+            # match only documents of this shard.
             continue
         stored = None if permit else read_binding(staged, staged.keys, collection.id, id_key)
         if stored is not None and stored.target is None and service.serves_place(stored.place):
@@ -175,7 +186,7 @@ def _list_lacking_permits(
             is_own = use.place is not None and service.serves_place(use.place)
             lacking[id_key] = use.place if is_own else service.first_place
         elif creates and (use.is_insert_only or route.place is not None):
-            # The proposer has found the document in the other shard, so `check_shard_key` reports a duplicate.
+            # The proposer has found this id in another shard. `check_shard_key` will reject the write as a duplicate.
             continue
         elif creates or not is_surely_absent(service, id_key, stored, route):
             if id_key in route.bindings or stored is not None:
@@ -187,7 +198,7 @@ def _list_lacking_permits(
 def _list_lacking_bindings(
     target: DatabaseSlice, collection: Collection, route: Route, uses: dict[bytes, IdUse], steps: Sequence[WriteStep]
 ) -> dict[bytes, int | None]:
-    """Like `_list_lacking_permits`, below cluster version 7."""
+    """Return the ids for which the proposer must send BIND first, by the rules below cluster version 7."""
     for step in steps if route.place is not None else ():
         # The base of a replacement has only the id, so take the value from the filter.
         if uses[step[1]].place is None and creates_document(step):

@@ -173,7 +173,7 @@ class ShardRole(NamedTuple):
 
     @property
     def first_place(self) -> int:
-        """The lowest place that this shard serves."""
+        """The lowest shard key hash that belongs to this shard."""
         assert self.span is not None, self
         return place_of_hash(self.span.lo)
 

@@ -1,7 +1,7 @@
 """Applies transactions: optimistic checks in one group, and two-phase commit with locks across shards.
 
 A transaction in one group is one command, TRANSACTION, and takes no locks. Across shards, each participant validates
-and locks its share (PREPARE). The primary shard records the decision (DECIDE). Then the participants commit or abort
+and locks its part (PREPARE). The primary shard records the decision (DECIDE). Then the participants commit or abort
 (FINISH). `database.transactions` has the coordinator that sends these commands.
 
     checks               the kinds of checks

@@ -66,7 +66,10 @@ def unchanged_check(
 
 
 def with_unknown_rights(check: Check) -> Check:
-    """Return a query's check with its catalog index set to 0, so that its read predates every change of rights."""
+    """Return a query's check, changed to say that the query ran before every change of access rights.
+
+    Rights are stored in the catalog group, so this sets the log index at which the query read that group to 0.
+    """
     if check[0] != CheckKind.SINCE:
         return check
     return *check[:2], tuple((dict(check[2]) | {CATALOG_GROUP: 0}).items()), *check[3:]

@@ -43,7 +43,10 @@ T = TypeVar("T")
 
 CONFLICT: Final = "transaction_conflict"
 RESUME_PREFIX: Final = b"\xc1"
-"""From cluster version 7 on, the prefix of an answer that holds an update's resume state. JSON never has this byte."""
+"""Marks a transaction's `answer` as the state from which an interrupted update resumes, rather than a JSON response.
+
+JSON never contains this byte. It is used from cluster version 7 on.
+"""
 
 
 def apply_transaction(target: DatabaseSlice, command: Command) -> Outcome:

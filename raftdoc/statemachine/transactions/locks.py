@@ -78,7 +78,7 @@ needs more waits as if it had run into a lock.
 """
 
 DEPART: Final = -1
-"""The operation of the lock on a document that is moving to another shard."""
+"""The value of `DocumentLock.operation` for a document that is moving to another shard."""
 
 DocumentRef = tuple[str, bytes]
 """The collection and the id key."""
@@ -124,9 +124,12 @@ class PreparedTransaction(NamedTuple):
     This field and the next are stored only if there are moves.
     """
     request: tuple[Any, ...] | None = None
-    """The idempotency key of a MOVE. If the move commits, the outcome in its vote is recorded under this key."""
+    """The idempotency key of a single write that moves documents between shards (MOVE).
+
+    If the move commits, the outcome that is stored in `vote` is recorded under this key.
+    """
     author: Sequence[Any] = ()
-    """See `LoggedChange.author`. If it is not empty, the record is stored with all of its optional fields."""
+    """The user and label to log with the writes. If it is not empty, all optional fields of the record are stored."""
 
     @property
     def held_locks(self) -> TransactionLocks:
@@ -325,7 +328,10 @@ def is_delete_blocked(target: DatabaseSlice, document: DocumentRef, old: bytes) 
 
 
 def check_can_arrive(target: DatabaseSlice, id: bytes, document: DocumentRef, body: bytes | None) -> None:
-    """Raise RetryableConflict if a lock or a condition keeps the transaction `id` from adding a document."""
+    """Raise RetryableConflict if a document that the transaction `id` moves to this shard is blocked.
+
+    It is blocked if its id is locked here, or if it matches a filter that another prepared transaction depends on.
+    """
     if (lock := lock_of(target.staged, document)) is not None:
         raise _build_locked_error(target, lock.holders[0])
     conditions = conditions_in(target, document[0])
@@ -432,7 +438,7 @@ class _ConditionTester:
     def find_matching_transaction(
         self, conditions: ConditionIndex, old: bytes | None, new: bytes | None, own: bytes | None = None
     ) -> bytes | None:
-        """Return another transaction whose condition matches the old stored value or the new document, or None."""
+        """Return the id of a prepared transaction, other than `own`, with a filter that matches `old` or `new`."""
         if not conditions.values:
             return None
         effort = DOCUMENT_EFFORT + (len(old or b"") + len(new or b"")) // UPDATE_BYTES_PER_US

@@ -1,12 +1,13 @@
-"""Moves documents whose shard key gets a value of another shard, as part of a two-phase commit.
+"""Moves a document to another shard when a write changes its shard key, as part of a two-phase commit.
 
-A command always runs in the shard that has its documents, and so has the same result as without shards. If it leaves a
-document with a value of another shard, it is prepared instead of applied, and its vote lists that *departure*. The
-coordinator then has the new shard lock the document's writes (an *arrival*), and the primary shard decides. The new
-shard evaluates nothing again: the old one has checked the rules, the rights and the unique indexes.
+A command always runs in the shard that has its documents, and so has the same result as without shards. If a document's
+new shard key value belongs to another shard, the command is prepared instead of applied, and its vote lists the
+document as a *departure*. The coordinator then asks the new shard to lock the document (an *arrival*), and the primary
+shard decides whether to commit. The new shard validates nothing again, because the old shard has checked the
+collection's rules, the caller's rights and the unique indexes.
 
-Any write command can be prepared in this way, by wrapping it in a MOVE. Its shard records the outcome under its
-idempotency key when it commits. So the command's sender needs to know nothing of the move, and neither does a retry.
+Any write command can be prepared in this way, by wrapping it in a MOVE. When the move commits, the old shard records
+the outcome under the command's idempotency key. So neither the sender nor a retry needs to know about the move.
 """
 
 from __future__ import annotations
@@ -29,9 +30,16 @@ from raftdoc.statemachine.shards.bindings import is_void, raise_floors, read_flo
 from raftdoc.statemachine.transactions.locks import BUSY, DocumentRef, check_can_arrive, read_stored_document
 
 DEPARTING: Final = "departing"
-"""The outcome code of a prepared MOVE. It is not recorded. Its data is a vote with the extra field `outcome`."""
+"""The outcome code of a MOVE command that was prepared because it moves documents to other shards.
+
+The outcome is not recorded under the idempotency key. Its data is the shard's two-phase commit vote, whose field
+`outcome` has the result of the wrapped write.
+"""
 DEPARTURES: Final = "departures"
-"""The vote field that is present if documents move: (log index, session, author, list of `Departure`)."""
+"""The field of a shard's two-phase commit vote that lists the documents that move to other shards, if there are any.
+
+Its value is (log index, session, author, list of `Departure`).
+"""
 
 
 class Departure(NamedTuple):
@@ -44,11 +52,11 @@ class Departure(NamedTuple):
     writes: Sequence[Sequence[Any]]
     """The fields of each `DocumentWrite` to the document, in order. The last write has the final document."""
     claims: Sequence[Sequence[Any]]
-    """The fields of a `ClaimTableRef`, and a claim key, for each unique value of the document that needs a claim."""
+    """A (`ClaimTableRef` fields, key) pair for each of the document's keys in a unique index that spans shards."""
 
 
 def list_leaving(target: DatabaseSlice, strays: Iterable[DocumentRef]) -> dict[DocumentRef, int]:
-    """Return the new place of each stray whose final shard key value belongs to another shard."""
+    """Return the documents in `strays` that must move to another shard, each with the hash of its final shard key."""
     leaving = {}
     for name, id_key in strays:
         collection, stored = target.collection(name), read_stored_document(target, (name, id_key))
@@ -62,10 +70,13 @@ def list_leaving(target: DatabaseSlice, strays: Iterable[DocumentRef]) -> dict[D
 def find_departures(
     target: DatabaseSlice, leaving: Mapping[DocumentRef, int], written: Sequence[DocumentWrite]
 ) -> list[Departure]:
-    """Describe the leaving documents, and void the permits of their ids. Call this once their writes are rolled back.
+    """Return a `Departure` for each document that moves to another shard, and revoke this shard's right to its id.
+
+    Call this after the writes to the documents have been rolled back.
 
     Raises:
-        RetryableConflict: a binding does not announce its move, or a unique index is being built. Nothing was changed.
+        RetryableConflict: an id's binding does not name the destination yet, or a unique index is being built. Nothing
+            was changed.
     """
     if not leaving:
         return []
@@ -93,13 +104,14 @@ def find_departures(
         departures.append(Departure(name, collection.id, collection.shard_key, id_key, place, old, own, claims))
     if unannounced:
         raise build_moving_error(target, unannounced)
-    # Safety: void the permits now. Once the document has left, an old permit would let this shard create a duplicate.
+    # Safety: revoke the permits, which allow this shard to create documents with these ids. Otherwise a delayed insert
+    # could create a duplicate here after the document has left.
     raise_floors(target.staged, voided)
     return departures
 
 
 def check_arrivals(target: DatabaseSlice, id: bytes, arrivals: Sequence[Departure]) -> None:
-    """Raise RetryableConflict unless this shard can lock arriving documents for the transaction `id`."""
+    """Raise RetryableConflict unless this shard can lock the documents that the transaction `id` moves here."""
     bodies: dict[str, list[bytes]] = {}
     for arrival in arrivals:
         bodies.setdefault(arrival.collection, []).append(body := DocumentWrite(*arrival.writes[-1]).document or b"")

@@ -67,7 +67,7 @@ ABORTED: Final = "aborted"
 """The code for a transaction that ended without a commit, or whose deadline has passed. It can never commit."""
 
 KEEPS_HISTORY: Final = "history"
-"""The vote field by which a shard with history requests a commit time no earlier than the latest vote."""
+"""A shard that keeps history sets this field in its vote, to require a commit time no earlier than any PREPARE."""
 
 LOCK_EFFORT: Final = 10
 """The effort of releasing one lock. See `effort`."""
@@ -120,7 +120,10 @@ def prepare(target: DatabaseSlice, command: Command) -> Outcome:
 
 
 def prepare_if_moving(target: DatabaseSlice, command: Command) -> Outcome:
-    """Apply MOVE: run the inner command, but only prepare it if it moves documents to other shards."""
+    """Apply MOVE: run the wrapped write, and commit it immediately unless it moves documents to other shards.
+
+    If it does, roll it back and prepare it for a two-phase commit.
+    """
     staged, id, inner = target.staged, command.transaction, decode(command.inner)._replace(level=command.level)
     if is_ended_or_expired(target, id) or id in staged.prepared:
         raise RetryableConflict(Outcome(LOCKED, time_ms=staged.time_ms))
@@ -141,7 +144,7 @@ def prepare_if_moving(target: DatabaseSlice, command: Command) -> Outcome:
 
 
 def _prepare_arrivals(target: DatabaseSlice, command: Command, known: bytes | None) -> Outcome:
-    """Add documents from other shards to a transaction, which may already be prepared here."""
+    """Lock the documents that a transaction moves to this shard. The transaction may already be prepared here."""
     staged, id, (positions, fields, author) = target.staged, command.transaction, command.answer
     arrivals, done = [*map(Departure._make, fields)], Outcome(OK, data={}, time_ms=staged.time_ms)
     if known is None and is_ended_or_expired(target, id):
@@ -166,7 +169,10 @@ def _prepare_arrivals(target: DatabaseSlice, command: Command, known: bytes | No
 
 @contextmanager
 def _collect_writes(target: DatabaseSlice) -> Iterator[tuple[list[DocumentWrite], dict[DocumentRef, int]]]:
-    """Collect the writes and the strays, even while the change log is disabled: a feed may start before FINISH."""
+    """Collect a command's writes, and the documents whose new shard key values belong to other shards.
+
+    The writes are collected even while the change log is off, because a feed may start before the transaction commits.
+    """
     target.written, target.strays = [], {}
     try:
         yield target.written, target.strays
@@ -184,7 +190,7 @@ def _undo_writes(target: DatabaseSlice, savepoint: Savepoint) -> None:
 def _build_record(
     target: DatabaseSlice, vote: dict[str, Any], session: bytes, departures: Sequence[Departure], work_before: int
 ) -> PreparedTransaction:
-    """Return the record of a transaction without its locks, for `_store_prepared`."""
+    """Return the record of a prepared transaction. Its locks are still missing: `_store_prepared` adds them."""
     staged = target.staged
     if target.log is not None and target.log.keeps_history:
         vote = {**vote, KEEPS_HISTORY: True}
@@ -221,7 +227,7 @@ def _reject_unenforceable_writes(target: DatabaseSlice, command: Command) -> Out
 
 
 def _list_checks(command: Command) -> list[tuple[str, int, Any]]:
-    """Return the collection, the kind and the id key or filter of everything that a write command depends on."""
+    """Return (collection, kind of check, id key or filter) for each read that a write command depends on."""
     if command.op in TRANSACTION_OPS:
         return [(command.collections[number], kind, subject) for number, kind, subject, *_ in command.checks]
     search = getattr(command, "search", None)
@@ -302,13 +308,14 @@ def finish(target: DatabaseSlice, command: Command) -> Outcome:
 
 def _release_locks(target: DatabaseSlice, id: bytes, record: PreparedTransaction, verdict: Verdict) -> None:
     staged = target.staged
-    # If the two leaders' clocks disagree, the commit time could put a document's changes out of order. With history,
-    # every group needs that time, so advance the log time to it: see `changes.past`. Without history, use the commit
-    # time only if it is plausible.
+    # The commit time comes from another leader's clock, so it could put a document's changes out of order. With
+    # history, all groups must log the same commit time, so advance this group's log time to match. Without history, use
+    # the commit time only if it lies between the PREPARE and now.
     has_time = not isinstance(verdict, bool)
     if has_time and (log := target.log) is not None and log.keeps_history:
         staged.advance_time(commit_ms := operation_time_to_ms(verdict))
-        # Record a late commit, so that an undo that selects the transaction by its commit time finds all its parts.
+        # If this shard logs the writes long after the commit time, record the delay. An undo that selects the
+        # transaction by its commit time then knows how far to read this shard's change log.
         if (updated := record_commit(log, commit_ms, staged.time_ms)) is not log:
             target.set_change_log(updated)
     elif has_time:

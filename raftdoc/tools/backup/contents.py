@@ -24,7 +24,8 @@ from raftdoc.tools.backup.renames import Rename, undo_renames
 
 DIGEST_BYTES: Final = 16
 RUN_RECORDS_MAX: Final = 500
-"""The most records in one run. Each id is a parameter of one SQL statement, and old SQLite versions allow only 999."""
+"""The most records that are applied in one batch. Each id is a SQL parameter, and old SQLite versions allow only 999.
+"""
 
 
 class CollectionTotals:
@@ -117,8 +118,8 @@ class BackupReplayer:
     def _apply_run(self, name: str, records: list[Record]) -> None:
         if all(record.document is not None for record in records):
             keys = [id_key(check_id(record.id)) for record in records]
-            # Fast path if all documents are new. Query the store for that: even ascending ids may have been seen on
-            # another shard.
+            # Take a fast path if all documents are new. Only a query can tell: even if the ids ascend, a document may
+            # have moved between shards, and so have appeared earlier in another shard's records.
             query = f"SELECT 1 FROM documents WHERE collection = ? AND id IN ({','.join('?' * len(keys))})"
             is_known = self._store.execute(query, (self._collection_number(name), *keys)).fetchone() is not None
             if not is_known and len({*keys}) == len(keys):

@@ -103,10 +103,10 @@ def _replay(start: Iterable[StoredCollection], changes: Iterable[DefinitionChang
 def estimate_definitions(
     archive: BackupArchive, moment: RestorePoint
 ) -> tuple[tuple[StoredCollection, ...], dict[str, str]]:
-    """Estimate the fields of `Definitions` for a backup that was taken below cluster version 6.
+    """Return the collections at a restore point, and a warning for each whose options or indexes are uncertain.
 
-    Such a backup records definitions only at its start and its end. If the two differ, the definition at any time in
-    between is reported as doubtful.
+    This is for backups taken below cluster version 6, which record options and indexes only at their start and end. If
+    these two records differ, the definition at any time in between is uncertain.
     """
     *_, start, end = moment.chain.backups
     collections, doubts = {each.name: each for each in _collections_at(archive, moment)}, {}

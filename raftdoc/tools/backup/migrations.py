@@ -32,8 +32,8 @@ class MigrationGuard:
             return []
         live = await database[RECORDS_COLLECTION].with_options(missing_is_empty=True, exact=True).find().to_list()
         backed_up = list(self._backed_up)
-        # Pair the records by seed, which identifies a run, and then by checksum, which identifies the file even after a
-        # rename. Records that other tools wrote have neither field.
+        # Match the backup's records with the live ones: first by `seed`, which identifies one run of a migration, and
+        # then by `checksum`, which identifies its file even after a rename. Other tools write neither, so use `_id`.
         for field in ("seed", "checksum"):
             for record in [*filter(_is_done, live)]:
                 key = record.get(field, record["_id"])

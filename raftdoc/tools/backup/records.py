@@ -26,9 +26,10 @@ REMOVING: Final = frozenset({"delete", "leave", "drop"})
 
 class Record(NamedTuple):
     operation: str
-    """One of `insert`, `update`, `replace`, `delete`, `drop` (of the collection) or `rename` (to `to`).
+    """One of `insert`, `update`, `replace`, `delete`, `drop` (of the collection) or `rename` (of the collection).
 
-    During the initial scan, `leave` removes a document that has moved to another shard. That shard sends it later.
+    During the feed's initial scan, it can also be `leave`: the document has moved to another shard. Remove the document
+    for now, because that shard's records will add it again.
     """
     collection: str
     id: Any

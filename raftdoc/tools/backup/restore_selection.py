@@ -57,7 +57,7 @@ OUTCOMES: Final = ("inserted", "replaced", "unchanged", "failed", "others")
 """What is counted for each collection. `others` are live documents that match, but that the backup does not select."""
 OPTIONS: Final = CallOptions(timeout_s=WRITE_TIMEOUT_S, exact=True)
 INTERNAL_COLLECTIONS: Final = frozenset({*FILE_COLLECTIONS, RECORDS_COLLECTION, STEPS_COLLECTION})
-"""A filtered restore skips these collections unless the user names them."""
+"""A restore of the documents that match a filter skips these collections, unless the user names them."""
 
 
 class SelectionRestore:

@@ -30,7 +30,10 @@ STREAM_ENDING_EVENTS: Final = frozenset({"dropDatabase", "invalidate"})
 _PROJECTION: Final = dict.fromkeys(("operationType", "ns", "to", "documentKey", "clusterTime"), 1)
 """Without the documents, no event can exceed the size limit of BSON."""
 _TOKEN_TIME_PATTERN: Final = re.compile(r"82([0-9A-F]{8})([0-9A-F]{8})(?!94)[0-9A-F]*")
-"""Matches the start of MongoDB's resume tokens. `(?!94)` excludes raftdoc's, where a msgpack array follows the time."""
+"""Matches a MongoDB resume token, and captures its cluster time.
+
+The tokens of raftdoc's gateway start in the same way, but continue with 0x94 (a msgpack array). `(?!94)` excludes them.
+"""
 
 
 class ChangeStreamsUnsupported(Exception):
@@ -138,7 +141,10 @@ class ChangeStream:
                 batch, advanced_s = [], time.monotonic()
 
     def _token_time(self) -> Timestamp | None:
-        """Return the cluster time in the resume token, or None for raftdoc's gateway, which withholds no events."""
+        """Return the cluster time in the resume token, or None if the server is raftdoc's MongoDB gateway.
+
+        The gateway never delays events, so there is no need to wait until its token reaches a given time.
+        """
         found = _TOKEN_TIME_PATTERN.fullmatch(str((self._token or {}).get("_data")))
         return None if found is None else Timestamp(int(found[1], 16), int(found[2], 16))
 

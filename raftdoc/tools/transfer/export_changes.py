@@ -20,7 +20,7 @@ from raftdoc.tools.progress import Progress
 from raftdoc.tools.transfer.files.outputs import open_output, write_documents
 
 EMPTY_COPY: Final = "empty"
-"""Passed instead of a token for the first export, which contains all documents."""
+"""The value of `--since` for the first export, which has no resume token and contains all documents."""
 RESTART_ADVICE: Final = f"empty the copy, and export with --since={EMPTY_COPY}"
 
 

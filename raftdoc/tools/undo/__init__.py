@@ -2,13 +2,14 @@
 
     selection   reads the change feed into a temporary table, and orders the selected writes, newest first
     reverting   the inverse of one write, and its conflicts. No I/O
-    obstacles   what blocks a revert regardless of `wins`, such as a taken unique value
+    obstacles   the conflicts that the user cannot override, such as a unique value that is already taken
     runner      plans the undo, and applies it
     migration   undoes the last migration, with its options and indexes
 
 A *write* is one change, or all changes of a transaction or an atomic bulk. The undo is an ordinary client, with its
 caller's rights. Each of its transactions reverts some writes, and lists them in one document of `_undo`. That
 document's history therefore shows which writes are already undone, so an interrupted undo can be resumed. If such a
-transaction is itself undone, its list no longer counts. Another user's list does not count either, because that user
-could otherwise shield writes from the undo. That user's undo is treated like any other later write.
+transaction is itself undone, its list no longer counts. A list that another user wrote does not count either: that user
+could otherwise protect writes by falsely listing them as undone. So another user's undo is treated like any other later
+write.
 """

@@ -1,8 +1,10 @@
-"""Undoes the last migration: its documents by their label, and its options and indexes from its record.
+"""Undoes the last migration, including its changes to collection options and indexes.
+
+The migration's writes are found by their label in the change log, and the old options and indexes in its record.
 
 The undo has three idempotent steps. It removes the new indexes and schemas, which the old documents may violate. It
 reverts the documents. Then it restores the old indexes and schemas, which the converted documents may have violated.
-Until the undo finishes, the migration's record blocks all runners.
+Until the undo finishes, the migration's record prevents any migration from running.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ from raftdoc.tools.undo.selection import Selection
 _NO_SCHEMA: Final = {"schema": None, "validator": None}
 _DOCUMENTS: Final = "documents"
 _DEFINITIONS: Final = "definitions"
-"""The two values of the record's `is_undoing`, which names the phase that the undo is in."""
+"""The two phases of an undo. The migration's record stores the current phase in its field `is_undoing`."""
 
 
 class Restoration(NamedTuple):
@@ -92,14 +94,14 @@ def _undo_last(
     restorations, conflicts = _plan_definitions(database, record, wins)
     selection = Selection(build_label(id), since_ms=record["undo"]["until_ms"] - CHANGES_HOLD_MS)
     with closing(Undo(database, selection, wins)) as undo:
-        # When resuming in the definitions phase, skip the documents. That phase can drop a collection, after which
-        # planning would fail.
+        # If an earlier attempt reached the phase that restores options and indexes, the documents are already reverted.
+        # Don't plan them again: that phase may have dropped a collection, which would make planning fail.
         has_documents, documents = record.get("is_undoing") != _DEFINITIONS, UndoReport(undo.label)
         if has_documents:
             indexes = {(each.collection, each.name) for each in restorations if each.kind == "index"}
             _check_held(database, record)
             documents = undo.plan_held(indexes, show)
-            # Check the hold again, because it may have expired while the feed was being read.
+            # Check again that the change log retains the migration's changes: they may have expired during the read.
             _check_held(database, record)
         documents.add(Inverse([], conflicts))
         if lease is None:
@@ -161,7 +163,7 @@ def _plan_definitions(
             for part in old | new:
                 if is_same_json(old.get(part), new.get(part)) or (before is None and part[0] == "option"):
                     continue
-                # A missing part is not a conflict, because an earlier attempt of this undo may have removed it.
+                # An option or index that is missing now is no conflict: an earlier attempt may have removed it.
                 is_changed = part in now and not any(is_same_json(now[part], each.get(part)) for each in (old, new))
                 if is_changed:
                     conflicts.append(UndoConflict(collection, part[1], f"the {part[0]} was changed again"))
@@ -197,7 +199,10 @@ def _restore(database: Database, part: Restoration, seed: str) -> None:
 
 
 def _drop_if_empty(database: Database, name: str, aside: str) -> None:
-    """Drop a view or an empty collection. Rename the collection first, so that the drop cannot lose a new write."""
+    """Drop a view, or a collection if it is empty.
+
+    The collection is renamed to `aside` and checked again before the drop, so that a concurrent insert is never lost.
+    """
     options = {info.name: info.options for info in database.collections()}
     if "view_on" in options.get(name, {}):
         database.drop_collection(name)

@@ -61,9 +61,10 @@ class Obstacles:
         return [_UniqueIndex(each) for each in indexes if each.get("unique") or each.get("prepare_unique")]
 
     def find(self, collection: str, before: Document | None, after: Document | None) -> str | None:
-        """Return why a document cannot be changed from `before` to `after` regardless of `wins`, or None."""
+        """Return why a document cannot be changed from `before` to `after` even by force, or None if it can."""
         if collection in FILE_COLLECTIONS:
-            # Files cannot be reverted: a replaced file's chunks are deleted by later writes, which are not selected.
+            # A stored file cannot be reverted: when it is replaced, separate later writes delete its old chunks, and
+            # the undo would not restore those.
             return "it belongs to a file"
         if before is None and "cap_bytes" in self._options.get(collection, {}):
             return "its return would evict other documents from the capped collection"

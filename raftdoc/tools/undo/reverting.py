@@ -44,7 +44,10 @@ class Inverse(NamedTuple):
 
 
 def invert(write: SelectedWrite, present: Mapping[bytes, Document | None], *, overwrites: bool) -> Inverse:
-    """Return the steps that revert a write. An atomic write with a conflict gets no steps, unless `overwrites`."""
+    """Return the steps that revert a write, and the conflicts with later writes.
+
+    If an atomic write has a conflict, return no steps, unless `overwrites` allows overwriting the later writes.
+    """
     inverse, documents = Inverse([], []), dict[bytes, Document | None]()
     for change in write.changes:
         before = documents.get(change.key, present[change.key])

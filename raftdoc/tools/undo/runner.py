@@ -47,12 +47,14 @@ Progress: TypeAlias = Callable[[int, int], None]
 _Page: TypeAlias = tuple[list[Version], str | None]
 
 BATCH_CHANGES: Final = 100
-"""A transaction ends once it has this many changes or BATCH_BYTES, so that it blocks other writers only briefly."""
+"""The undo commits a transaction once it has this many changes or BATCH_BYTES, to block other writers only briefly."""
 BATCH_BYTES: Final = MIB
 LISTED_CONFLICTS_MAX: Final = 1000
 TIMEOUT_S: Final = 60.0
 FIRST_PAGE_VERSIONS: Final = 4
-"""The size of the first page of a document's history. Most documents have few later changes. The size then doubles."""
+"""How many versions the first request for a document's history reads. Most documents have few later changes, so this is
+small. Each further request reads twice as many.
+"""
 UNFIT_STATUSES: Final = (HTTPStatus.REQUEST_ENTITY_TOO_LARGE, HTTPStatus.UNPROCESSABLE_ENTITY)
 
 
@@ -127,19 +129,20 @@ class Undo:
         self._writes = SelectedWrites(selection)
         self._planned = UndoReport(self.label)
         self._report = UndoReport(self.label)
-        """The result of `apply`. It starts with the conflicts of the writes that the plan left out."""
+        """The result of `apply`. Planning already adds the conflicts of the writes that it excludes from the undo."""
         self._progress: Document | None = None
 
     def close(self) -> None:
         self._writes.close()
 
     def plan(self, show: Progress = lambda *_: None) -> UndoReport:
-        """Return what `apply` would do now. Raises InvalidUse like `undo`."""
+        """Return what `apply` would do now. Raise InvalidUse if the history does not cover the selection."""
         database, selection = self._database, self._selection
         if not (settings := database.info().get("changes") or {}).get("history"):
             raise InvalidUse(f"the database {database.name} keeps no history")
-        # Without a start time, the feed is complete only after `complete_ms`: the shards may have trimmed different
-        # parts of an older transaction. With a start time, the feed is complete or fails.
+        # Without a start time, the feed begins at each shard's oldest change. Shards trim their logs independently, so
+        # transactions before `complete_ms` may be partly missing. With a start time, the feed fails if any change is
+        # gone.
         complete_ms, start = round(time.time() * 1000) - (try_parse_duration(settings["keep"]) or 0), "start"
         if selection.since_ms is not None:
             complete_ms, start = 0, format_time(selection.since_ms)
@@ -159,17 +162,18 @@ class Undo:
         return self._plan_writes(Obstacles(database, self._writes), show)
 
     def plan_held(self, dropped_indexes: Container[tuple[str, str]], show: Progress) -> UndoReport:
-        """Like `plan`, for a selection that a hold covers. The caller must drop `dropped_indexes` before `apply`.
+        """Plan the undo of a migration, from the changes that the log retains for `migrate --undo`.
 
-        A hold does not retain other clients' writes, so such a write is a conflict only if it left a different value.
+        The plan ignores `dropped_indexes`, which the caller must drop before `apply`. The log does not retain other
+        clients' writes, so they show up as conflicts only if a current value differs from what the migration wrote.
         """
         database, inner = self._database, self._database._inner
         self._progress = database[UNDO_COLLECTION].get(PROGRESS_ID)
         watch = partial(AsyncWatch[Document], inner._caller, inner.name, build_path("dbs", inner.name), inner._options)
         end = database.snapshot()
         held = partial(watch, filter=None, snapshot=False, resume_after="start", previous=True, until=end, held=True)
-        # Trust the undos of all users here: anyone who may write the whole database could also edit the migration's
-        # record.
+        # Unlike `plan`, trust the lists of undone writes from all users. A user who could forge such a list could just
+        # as well edit the migration's record.
         self._writes.load(Watch(database._portal, held))
         return self._plan_writes(Obstacles(database, self._writes, dropped_indexes), show)
 
@@ -188,7 +192,7 @@ class Undo:
         return self._planned
 
     def _check_obstacles(self, obstacles: Obstacles, inverse: Inverse) -> Inverse:
-        """Add a write's steps to the plan. If any step is blocked, add no steps, and report a conflict instead."""
+        """Add the steps that revert one write to the plan. If any step is impossible, return a conflict instead."""
         writes = self._writes
         for count, (change, before, after) in enumerate(inverse.steps):
             if reason := obstacles.find(change.collection, before, after):
@@ -199,7 +203,7 @@ class Undo:
         return inverse
 
     def apply(self, show: Progress = lambda *_: None) -> UndoReport:
-        """Revert the planned writes. Raises UndoConflicts like `undo`, also for conflicts that arose after planning."""
+        """Revert the planned writes. Without `wins`, raise UndoConflicts on any conflict, even a new one."""
         self.check_decided(self._planned)
         done, total = 0, self._writes.count()
         for batch in _split_into_batches(self._writes):
@@ -208,7 +212,7 @@ class Undo:
         return self._report
 
     def check_decided(self, found: UndoReport) -> None:
-        """Raise UndoConflicts if a report has conflicts and `wins` was not given."""
+        """Raise UndoConflicts if a report has conflicts and the caller has not chosen which side wins."""
         if found.conflict_count and self._wins is None:
             detail = f"the undo has {found.conflict_count} conflicts: choose which side wins"
             raise UndoConflicts(
@@ -251,7 +255,8 @@ class Undo:
             self.check_decided(UndoReport(self.label, Counter(), len(inverse.conflicts), inverse.conflicts))
             if inverse.steps or not inverse.conflicts:
                 progress["writes"].append(write.id)
-            # Write every step, not just the final state, so that unique indexes only see states that existed before.
+            # Write every intermediate version of a document, not just the final one. The data then passes only through
+            # states that existed before, so a unique index finds no false duplicate.
             for change, _, after in inverse.steps:
                 present[change.key] = after
                 if after is None:

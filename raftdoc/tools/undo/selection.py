@@ -33,9 +33,13 @@ UNDO_COLLECTION: Final = "_undo"
 PROGRESS_ID: Final = "progress"
 LABEL_PREFIX: Final = "undo "
 IGNORED_COLLECTIONS: Final = (RECORDS_COLLECTION, STEPS_COLLECTION)
-"""Migration records are never reverted: the runner would then repeat steps whose writes are not undone yet."""
+"""The collections that record the progress of migrations. An undo never reverts them, because the migration runner
+would then repeat steps whose writes are still in place.
+"""
 _AFTER_FEED: Final = 1 << 62
-"""A change number above all numbers from the feed. Changes read from a document's history count down from it."""
+"""Changes are numbered in feed order, and this number is above all of them. Later changes, which are read from a
+document's history instead of the feed, are numbered from here downwards, newest first.
+"""
 _SCHEMA: Final = """
     create table changes (number integer primary key, write, key, collection, paths, is_matched, versions, time_ms);
     create index changes_by_write on changes (write);
@@ -107,13 +111,18 @@ class SelectedWrites:
         read_versions: VersionReader | None = None,
         is_trusted: Callable[[str | None], bool] = lambda _: True,
     ) -> None:
-        """Load a change feed that has previous documents, and every change of each write in the selected time.
+        """Read a change feed, and store the selected writes in the order in which to undo them.
+
+        The feed must include the previous version of each document, and all changes of each write in the selected time
+        range. Before `complete_ms`, it may lack changes. If the selection has an end time, `read_versions` supplies the
+        later changes. Otherwise the feed must reach the present. `is_trusted` says whether to believe a user's earlier
+        undos about which writes they have reverted.
 
         Before `complete_ms`, the feed may lack changes. If the selection has an end, the later changes come from
         `read_versions`. Otherwise the feed must reach the present. `is_trusted` says whether a user's undos count.
 
         Raises:
-            InvalidUse: the selection reaches across a drop, or into a time without history.
+            InvalidUse: a selected collection was dropped or renamed, or the selection includes a time without history.
         """
         selection, gap_ms, removed = self._selection, None, dict[str, int]()
         for number, change in enumerate(changes):
@@ -173,9 +182,10 @@ class SelectedWrites:
             self._run("insert or ignore into selected values (?, ?, null)", (write["id"], write["atomic"]))
 
     def _divide_chunks(self) -> None:
-        """Split each backfill chunk into one write per document, so that one conflict does not block the others.
+        """Split each chunk into one write per document, so that one conflict does not block the other documents.
 
-        A chunk is a transaction only in order to record the progress of its migration.
+        A chunk is one batch of a migration's `update_many` or `delete_many`. It is a transaction only in order to
+        record the migration's progress, so it need not be undone atomically.
         """
         id, is_chunk = "write || '/' || hex(key)", "write in (select write from chunks)"
         self._run(f"delete from selected where {is_chunk}")
@@ -197,13 +207,13 @@ class SelectedWrites:
                 self._add_later_versions(key, collection, versions)
 
     def _add_later_versions(self, key: bytes, collection: str, versions: Iterator[Version]) -> None:
-        """Record the paths that were changed after the end of the selection, by writes that are not cancelled."""
-        # Start from the document's last change within the selection. The feed has some later changes too, but with
-        # gaps.
+        """Record the field paths that were changed after the selected time, except by writes that were undone since."""
+        # Read the history backwards until the document's last change in the selected time range. The feed has some of
+        # the later changes, but not all of them.
         find_last = "select write from changes where key = ? and time_ms <= ? order by number desc"
         (last,) = self._run(find_last, (key, self._selection.last_ms)).fetchone()
         for version in versions:
-            # The second id is the one that `_divide_chunks` gives the write if it is part of a chunk.
+            # Try two ids, because `_divide_chunks` appends the document key to the ids of a migration's batched writes.
             if last in (ids := (version.write["id"], f"{version.write['id']}/{key.hex().upper()}")):
                 return
             if not self._run("select 1 from cancelled where write in (?, ?)", ids).fetchone():
@@ -213,32 +223,33 @@ class SelectedWrites:
         raise InvalidUse(f"the selection reaches across a drop or a rename of {collection}, or a time without history")
 
     def _cancel_undone_writes(self, is_trusted: Callable[[str | None], bool]) -> None:
-        """Deselect the writes that are already undone, and the undos themselves unless a label selects them."""
+        """Deselect the writes that earlier undos have reverted. Deselect those undos too, unless selecting by label."""
         number, find_next = _AFTER_FEED + 1, "select * from undos where number < ? order by number desc limit 1"
         while found := self._run(find_next, (number,)).fetchone():
             number, write, user, listed = found
             reverted = zip(orjson.loads(listed))
             if not is_trusted(user):
-                # An untrusted user may have undone an earlier undo, so disregard that earlier undo. This can only add
-                # conflicts.
+                # This user's list of reverted writes may be false, so it cancels nothing. But if it names an earlier
+                # undo, that undo may really be reverted, so ignore it too. At worst, this reports extra conflicts.
                 self._tables.executemany("delete from undos where write = ?", reverted)
             elif not self._run("select 1 from cancelled where write = ? and is_undone", (write,)).fetchone():
                 self._run("insert or ignore into cancelled values (?, false)", (write,))
                 self._tables.executemany("replace into cancelled values (?, true)", reverted)
-        # Skip earlier undos unless a label selects them. Otherwise a resumed undo by time would revert its own writes.
+        # Don't revert the writes of earlier undos, unless the user selects by label. Otherwise an undo of a time range
+        # would revert its own writes when it is resumed.
         has_label = self._selection.label is not None
         self._run(
             "delete from selected where write in (select write from cancelled where is_undone or not ?)", (has_label,)
         )
 
     def _rank_writes(self) -> None:
-        """Order the writes so that each comes after all later writes to its documents.
+        """Order the writes for the undo: a write is reverted only after all later writes to the same documents.
 
-        Reversing the feed is not enough: the feed orders the changes of one document, but not cross-shard transactions.
-        Unrelated writes are ordered by their time, because a unique value can pass between documents of two shards.
+        Reversing the feed is not enough, because it does not order cross-shard transactions. Writes to different
+        documents are ordered newest first, because one may have taken a unique value that the other released.
         """
-        # Checking the next selected change of each document is enough: if it is ranked, all later changes are ranked
-        # too.
+        # Find a later write to the same documents that has no rank yet. It is enough to check each document's next
+        # selected change, because a write gets its rank only after all later writes have theirs.
         find_later = """
             select later.write from changes own cross join selected later on later.write = (
                 select write from changes following cross join selected using (write)
@@ -297,7 +308,10 @@ class SelectedWrites:
         return stored if found is None else orjson.loads(found[0])
 
     def claim_value(self, value: bytes, key: bytes) -> list[Document]:
-        """Record that the plan gives a document a unique value. Return the other documents planned for that value."""
+        """Record that the undo will give the document `key` a unique index value.
+
+        Return the other documents that were given this value earlier in the plan, in their latest planned state.
+        """
         self._run("insert or ignore into claims values (?, ?)", (value, key))
         query = "select document from claims join planned using (key) where value = ? and key != ? and document != ?"
         return [orjson.loads(document) for (document,) in self._run(query, (value, key, b"null"))]
@@ -307,7 +321,10 @@ class SelectedWrites:
 
 
 def _is_chunk_record(step: Document | None) -> bool:
-    """Return whether a step's record is from a backfill chunk. Only those commit writes in the state `begun`."""
+    """Return whether a migration's journal record was written together with one batch of a bulk update or delete.
+
+    No other step commits document writes in the same transaction as a record in the state `begun`.
+    """
     return step is not None and step.get("state") == "begun"
 
 

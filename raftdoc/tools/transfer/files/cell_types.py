@@ -70,7 +70,10 @@ _ISO_DATE: Final = re.compile(
 )
 """A fast path for the most common date formats."""
 _MISSING_MARK: Final = re.compile(r"[-–—.…:?]+|\*{2,}")
-"""Matches the marks that statistical tables put in a cell with no number. A single `*` is excluded: it means "any"."""
+"""Matches the placeholders that statistical tables put in a cell with no number, such as `-`, `...` or `**`.
+
+A single `*` does not match, because it is usually a wildcard.
+"""
 _SPAN: Final = re.compile(r" \d\d?:\d\d ?-\d\d:\d\d\Z", re.ASCII)
 """Matches the end of a time range such as 2024-03-05 09:00-10:00. Before a real UTC offset, programs write a T or
 seconds.

@@ -292,7 +292,8 @@ def _encode_row(
 ) -> bytes:
     """Encode a row as a JSON document.
 
-    `marked` are the fields with a recorded type. `nulls` is the result of `_decode_nulls`.
+    `marked` are the columns whose original type is recorded in the file's metadata. `nulls` tells real nulls from
+    missing fields, and is None if all nulls are real.
 
     Raises:
         BadFile: a value cannot be represented in JSON.
