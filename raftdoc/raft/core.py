@@ -151,9 +151,10 @@ class Raft:
     def try_fast_read_request(
         self, sender: NodeId, message: ReadIndexRequest, now_ns: int, *, commits_read_index: bool = False
     ) -> ReadIndexResponse | None:
-        """Fast path: return the response to a follower's ReadIndex request, or None if the request needs `step`.
+        """Fast path: return the response to a follower's ReadIndex request, or None if it must go through `step`.
 
-        `commits_read_index` means that the follower advances its commit index from the response, without a heartbeat.
+        `commits_read_index` means that the follower takes the returned index as its commit index, so the leader need
+        not send it a heartbeat for that.
         """
         leader, state = self._leader, self._state
         if leader is None or message.term != state.term:

@@ -18,8 +18,8 @@ class Follower:
     def __init__(self, state: RaftState) -> None:
         self._state = state
         self._read_term, self._read_index = NO_TERM, NO_INDEX
-        """The term and the last read index that arrived before its entry. The commit index advances when the entry
-        does.
+        """The latest read index for which this log had no entry yet, and the term in which the leader sent it. When
+        that entry arrives, the commit index advances to it.
         """
 
     def on_append(self, sender: NodeId, message: AppendEntries, now_ns: int) -> None:
@@ -54,10 +54,10 @@ class Follower:
         return True
 
     def on_read_index(self, sender: NodeId, index: Index) -> None:
-        """Advance the commit index to a read index from the current leader, which was that leader's commit index.
+        """Advance the commit index to `index`, the commit index that the leader has reported in a ReadIndex response.
 
         Safety: the local entry at that index must be of the current term, which proves that the logs match up to it
-        (3.5). If the entry has not arrived yet, the append that delivers it advances the commit index.
+        (Raft thesis, 3.5). If the entry has not arrived yet, the append that delivers it advances the commit index.
         """
         state = self._state
         if state.leader != sender or index <= state.commit_index:

@@ -245,7 +245,11 @@ class Leader:
                 self._replication.send_heartbeat(sender, progress, now_ns)
 
     def can_serve_read_immediately(self, sender: NodeId, now_ns: int, *, commits_read_index: bool) -> bool:
-        """Return whether the lease is valid, and the follower needs no other message to reach the commit index."""
+        """Return whether a follower's ReadIndex request can be answered without any other message.
+
+        The leader's lease must be valid, and the follower must already have been sent the commit index or, with
+        `commits_read_index`, the entries up to it.
+        """
         progress = self._progress.get(sender)
         if progress is None:
             return False

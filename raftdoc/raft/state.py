@@ -19,9 +19,10 @@ from raftdoc.raft.snapshots import LogReset, SnapshotMeta
 APPLY_BYTES_MAX = 1 << 20
 """The most payload bytes that one Ready hands out to be applied. At most two such batches are outstanding."""
 APPENDED_BYTES_MAX = 128 * 1024
-"""New entries join the outstanding batch of entries to apply, until they reach this size.
+"""While a batch of committed entries awaits apply, further entries up to this size count as part of the same batch.
 
-Without this, a follower that delays applying would get only two small entries at a time, and could not batch more.
+Only two batches may be outstanding. Without this allowance, a follower that delays apply in order to collect entries
+would get only two small batches.
 """
 STEP_DOWN_BACKOFF_TIMEOUTS = 3
 """The extra election timeouts that a leader waits after stepping down for lack of a quorum. The other nodes need two to
@@ -128,7 +129,7 @@ class RaftState:
         """The last index handed out to be applied, and its value before the latest batch. The next batch waits until
         the applied index reaches that earlier value.
         """
-        # The size of the entries handed out after the first batch, since everything was last applied.
+        # The bytes of entries handed out while earlier ones still awaited apply. Reset once apply has caught up.
         self._appended_bytes = 0
         # P11: the commit index on disk is a hint. It is not trusted beyond the log, nor below what was applied.
         self.commit_index = Index(max(restored.applied_index, min(restored.hard_state.commit, restored.last_index)))

@@ -1,4 +1,4 @@
-"""Limits how often a serializable transaction moves its snapshot. Used by the gateway and the Python client."""
+"""Limits how often a serializable transaction advances to a newer snapshot, which revalidates all its reads."""
 
 from __future__ import annotations
 

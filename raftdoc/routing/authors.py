@@ -1,7 +1,8 @@
-"""Adds the author to the commands of the groups that keep history or have a hold. Other groups pay nothing for it.
+"""Adds the author (a user and a label) to write commands, but only for the Raft groups that record authors.
 
-A node learns that a group keeps history when the group rejects a command as UNATTRIBUTED. The node is not notified when
-history is turned off, so it checks again after RECHECK_NS.
+A group records them if it keeps history, or retains the changes of migrations for an undo. A node learns this when the
+group rejects a command as UNATTRIBUTED. The node is not notified when the group stops, so it checks again after
+RECHECK_NS.
 """
 
 from __future__ import annotations
@@ -17,9 +18,9 @@ from raftdoc.statemachine.commands.authors import wrap_with_author
 from raftdoc.statemachine.commands.ops import ATTRIBUTED_OPS, OP_OFFSET
 
 RECHECK_NS: Final = 60 * NS_PER_S
-"""How often a node checks whether a group still needs authors.
+"""How often a node checks whether a group still requires commands to name their author.
 
-A node without a replica of the group checks by omitting the author, so it may have to resend a few commands.
+A node without a replica of the group checks by omitting the author, and resends the commands that are rejected.
 """
 
 

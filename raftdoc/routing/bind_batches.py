@@ -1,8 +1,10 @@
-"""Batches the BIND commands of a node's concurrent requests, with one command for each home shard.
+"""Batches the BIND commands of a node's concurrent requests.
 
-A BIND that is in flight delays the next BIND for the same collection and home, and that next batch collects ids in the
-meantime. So batches grow with the load, and a request that is alone waits only for the end of the event loop's
-iteration.
+In a collection with a shard key, a BIND records which shard stores the document with a given id. It goes to the id's
+*home*: the shard that the id hashes to.
+
+While a BIND is in flight, the next one for the same collection and home waits, and collects ids. So batches grow with
+the load, and a request that is alone waits only for the end of the event loop's iteration.
 
 This is a fast path. If a batch fails, each of its requests sends a BIND of its own, which is safe because a BIND is
 idempotent. So a locked id, or a request that is cancelled or late, fails no other request.
@@ -21,7 +23,9 @@ from raftdoc.statemachine.commands.bindings import Places, Route, bind
 from raftdoc.statemachine.outcome import Outcome
 
 SHARED_IDS_MAX: Final = 16
-"""A request with more ids for one home sends its own BIND, so that the chunks of a bulk don't wait for each other."""
+"""A request with more ids for one shard sends its own BIND command instead of joining a batch. Otherwise the chunks of
+a bulk write would wait for each other.
+"""
 
 Sender: TypeAlias = Callable[[GroupId, bytes, int, bool], Awaitable[Outcome]]
 """Sends a command to a group before a deadline. The last argument says whether to wait for locks."""
@@ -33,7 +37,7 @@ class _Batch:
     deadline_ns: int
     is_sent: bool = False
     outcome: Outcome | None = None
-    """Set only on success. Its bindings are mapped by id key."""
+    """Set only on success. Its data is (collection id, {id key: binding})."""
     ended: asyncio.Event = field(default_factory=asyncio.Event)
 
 
@@ -42,10 +46,10 @@ class BindBatcher:
         self._send = send
         self._is_far = is_far
         self._latest: dict[tuple[GroupId, str, str], _Batch] = {}
-        """The newest unfinished batch for each home, collection and shard key."""
+        """The newest unfinished batch for each (destination shard, collection, shard key)."""
 
     async def bind(self, home: GroupId, route: Route, deadline_ns: int) -> Outcome:
-        """Return the outcome of a BIND for the ids and places in a route."""
+        """Send a BIND for the route's ids to the shard `home`, in a shared batch if possible. Return its outcome."""
         name, shard_key, places = route[:3]
         batch = self._latest.get(scope := (home, name, shard_key))
         if len(places) <= SHARED_IDS_MAX and (batch is None or _can_wait_for(batch, places, deadline_ns)):
@@ -64,7 +68,8 @@ class BindBatcher:
         home, name, shard_key = scope
         self._latest[scope] = batch
         try:
-            # Wait for the previous batch, unless the home is in another region, where a round trip takes too long.
+            # Collect ids until the previous batch ends. If the shard is in another region, that would take too long, so
+            # wait for only one iteration of the event loop.
             await (asyncio.sleep(0) if previous is None or self._is_far(home) else previous.ended.wait())
             batch.is_sent = True
             outcome = await self._send(home, bind(name, shard_key, batch.places), batch.deadline_ns, False)
@@ -78,8 +83,9 @@ class BindBatcher:
 
 
 def _can_wait_for(batch: _Batch, places: Places, deadline_ns: int) -> bool:
-    """Return whether a request may join or follow a batch, instead of sending its own BIND."""
-    # A BIND names one place for an id. If each rival followed in a new batch, they would delay all later requests.
+    """Return whether a request may join `batch` or queue behind it, instead of sending its own BIND command."""
+    # One BIND can assign an id to only one shard. A request that disagrees with the unsent batch sends its own BIND,
+    # because queueing a new batch for each such request would delay all later requests.
     has_rival = not batch.is_sent and any(batch.places.get(key, place) != place for key, place in places.items())
     # Waiting for a batch has no timeout, so the batch's deadline must not be after the request's.
     return not has_rival and batch.deadline_ns <= deadline_ns

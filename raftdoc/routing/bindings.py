@@ -69,10 +69,10 @@ async def ask_homes(
 
 
 class IdBinder:
-    """Obtains and replaces the bindings of one collection, in one layout.
+    """Reads and changes the bindings of a collection with a shard key: the records of which shard stores each id.
 
-    Its methods raise Moved if the collection does not have the shard key, and Resharded if a split has replaced the
-    shards.
+    Its methods raise Moved if the collection does not have that shard key, and Resharded if a split has replaced
+    `shards`.
     """
 
     def __init__(
@@ -85,20 +85,23 @@ class IdBinder:
     ) -> None:
         self._shards = shards
         self.route = route._replace(bindings={})
-        """The route without bindings. Its `collection_id` is filled in from the first response of a home."""
+        """Names the collection and its shard key. `collection_id` is filled in from the first response of a shard."""
         self._ask = ask
         self._bind = bind
         self._back_off = back_off
 
     async def bind(self, places: Places, *, is_patient: bool = True) -> dict[bytes, Binding | None]:
-        """Bind each id to its wanted place, unless another shard has its document. Return the settled bindings."""
+        """Bind each id to the shard of its shard key hash in `places`, unless another shard already has its document.
+
+        Return the resulting bindings. With `is_patient`, a move that is in progress gets one backoff to finish.
+        """
         found: dict[bytes, Binding | None] = {}
         attempt = 0
         while True:
             found |= await self._write_to_homes(places, self._bind)
             wrong = {key: old for key in places if (old := found[key]) and not self._is_settled(old, places[key])}
-            # In the first attempt, leave bindings with a target alone: settling would abort a move that has not locked
-            # its document yet.
+            # A binding with a `target` belongs to a move between shards. Give the move one attempt's time, because
+            # `settle` would abort it if it has not locked its document yet.
             due = {key: old for key, old in wrong.items() if attempt or old.target is None or not is_patient}
             settled = await self.settle(due, places) if due else {}
             found |= settled
@@ -108,18 +111,22 @@ class IdBinder:
             attempt += 1
 
     async def announce_moves(self, source: int, targets: Mapping[bytes, int]) -> dict[bytes, Binding]:
-        """Set the target of each id that is still bound to the shard of `source`. The other ids have already moved."""
+        """Record in each id's binding that its document is about to move from the shard of `source` to its target.
+
+        `source` and the targets are shard key hashes. Ids whose documents have already left that shard are skipped.
+        """
         found = await self.bind(dict.fromkeys(targets, source))
         own = {key: old for key, old in found.items() if old and self._is_settled(old, source)}
         return await self.replace({key: old._replace(target=targets[key], vacant_ms=0) for key, old in own.items()})
 
     async def settle(self, bindings: Mapping[bytes, Binding], wanted: Places) -> dict[bytes, Binding]:
-        """Bind each id to the shard that has its document, or else to the wanted place, or else mark it as vacant.
+        """Find out which shard has each id's document, and bind the id to that shard.
 
-        Return the resulting bindings, except those that another writer has changed meanwhile.
+        An id without a document is bound to its shard key hash in `wanted`, or else marked as vacant. Return the
+        resulting bindings, except those that another writer has changed meanwhile.
         """
-        # Safety: revoke in the source shard first, and in the target second. The source responds only once any move
-        # from it holds its locks in the target, so the document cannot be missed in both.
+        # Safety: ask the shard that a document may be leaving first, and the move's target second. The first shard
+        # responds only after the move has locked the document in the target, so the two cannot both report it absent.
         first = await self._revoke({key: old.place for key, old in bindings.items()}, bindings)
         targets = {key: old.target for key, old in bindings.items() if old.target is not None and key in first}
         second = await self._revoke(targets, bindings)
@@ -150,7 +157,10 @@ class IdBinder:
         return kept | await self.replace(changed)
 
     async def replace(self, bindings: Mapping[bytes, Binding], horizon_ms: int | None = None) -> dict[bytes, Binding]:
-        """Replace each binding whose ballot is unchanged, and return the new ones. With `horizon_ms`, remove them."""
+        """Store each binding unless another writer has changed or renewed it since it was read. Return those stored.
+
+        If `horizon_ms` is given, delete the bindings instead, under the same condition.
+        """
 
         def send(home: GroupId, own: Route) -> Awaitable[Outcome]:
             changes = [(key, new.ballot, new if horizon_ms is None else None) for key, new in own.bindings.items()]
@@ -165,13 +175,19 @@ class IdBinder:
         id_keys: Sequence[bytes] = (),
         follows: Sequence[ShardPosition] = (),
     ) -> tuple[RevocationResult, int]:
-        """Send REVOKE_IDS to a group. Return the result and its log time."""
+        """Make a shard reject the commands that carry the `voided` bindings, and report which of `id_keys` it stores.
+
+        Return the shard's result and its log time.
+        """
         floors = {each.home: each.ballot + 1 for each in sorted(voided, key=attrgetter("ballot"))}
         outcome = await self._ask(group, revoke_ids(self.route, floors, id_keys, follows))
         return RevocationResult(*self._check(outcome).data), outcome.time_ms
 
     async def _revoke(self, places: Mapping[bytes, int], bindings: Mapping[bytes, Binding]) -> dict[bytes, _Absence]:
-        """Void each id's ballot in the shard of its place. Return the ids whose document is absent from that shard."""
+        """Make the shard that `places` gives for each id reject commands that carry the id's current binding.
+
+        Return the ids for which that shard has no document.
+        """
         by_shard, absences = dict[int, list[bytes]](), dict[bytes, _Absence]()
         for key, place in places.items():
             by_shard.setdefault(self._number_of(place), []).append(key)
@@ -198,7 +214,7 @@ class IdBinder:
         return {key: parse_binding(each) for key, each in found.bindings.items()}
 
     def _is_settled(self, binding: Binding, wanted: int | None) -> bool:
-        # A binding without `home` is from a cluster version below 7. It never changes, so it is always settled.
+        # `home` is 0 below cluster version 7. Bindings never change in those versions, so they need no settling.
         is_elsewhere = wanted is not None and self._number_of(wanted) != self._number_of(binding.place)
         return not binding.home or (binding.target is None and not is_elsewhere)
 
@@ -210,7 +226,7 @@ class IdBinder:
 
 
 class _Absence(NamedTuple):
-    """A shard's confirmation that it has no document with an id, and accepts no earlier permit for it."""
+    """A shard's confirmation that it has no document with an id, and will reject the inserts of that id in flight."""
 
     place: int
     time_ms: int

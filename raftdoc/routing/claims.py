@@ -56,7 +56,7 @@ class WantedUniqueKey(NamedTuple):
     """See `ClaimUpdate.owner_hash`."""
     place: int | None = None
     value_key: bytes | None = None
-    """This field and `place` are set only for a local index: see `statemachine.claims.local`."""
+    """The index key. It and `place`, the shard key hash, are set only if the unique index contains the shard key."""
 
     def to_update(self, cleared: Sequence[ClaimEntry] = (), beside: Sequence[ClaimEntry] = ()) -> ClaimUpdate:
         return ClaimUpdate(self.key, self.owner, cleared, beside, self.owner_hash, self.value_key)
@@ -101,7 +101,9 @@ class UniqueKeyClaimer:
         """Created on first use."""
         self._granted: dict[GroupId, list[KeyHolding]] = {}
         self._found_free: dict[GroupId, list[KeyHolding]] = {}
-        """The permits for keys of local indexes. They reserve nothing, so they are valid for only one attempt."""
+        """The keys found unused in unique indexes that contain the shard key. Nothing reserves these keys, so the
+        finding is valid for only one attempt.
+        """
         self._taken: dict[GroupId, dict[bytes, RemoteDuplicate]] = {}
         self._found_held: set[tuple[bytes, *tuple[ListedClaim, ...]]] = set()
         """The claims that earlier calls found held by another document, each as its key and its entries."""
@@ -158,20 +160,20 @@ class UniqueKeyClaimer:
         unprepared: Container[GroupId] = (),
         moving: Container[KeyHolding] = (),
     ) -> None:
-        """Obtain a permit for each key, or find the document that already has it.
+        """Reserve each wanted key of a cross-shard unique index, or find the document that already has it.
 
         `changed` contains the keys that writes of the same transaction add to or remove from documents. Those documents
-        do not count as conflicts, because the caller knows at which step they have their keys.
+        do not count as conflicts, because the caller knows at which write they have their keys.
 
-        The `unprepared` shards hold no locks, so one of their documents may have acquired a key after the vote from
-        which `changed` was computed. Such a key has neither a permit nor a duplicate until the next call, which must
-        follow new votes.
+        The `unprepared` shards hold no locks for the transaction, so one of their documents may have acquired a key
+        since they voted. Such a key is neither reserved nor reported as a duplicate. The caller must collect new votes,
+        and call again.
 
-        `moving` contains the keys of the documents that the transaction moves. Their shards report those as in doubt,
-        but waiting for them would be waiting for the transaction itself.
+        `moving` contains the keys of the documents that the transaction moves between shards. Their shards report that
+        these keys depend on a prepared transaction. That is this transaction, so the call must not wait for it.
 
         Raises:
-            ClaimRetryNeeded: the ticket has expired, a shard lacks the index, or another write is claiming a key.
+            ClaimRetryNeeded: the reservations have expired, a shard lacks the index, or another write is taking a key.
         """
         for refusal in refusals:
             if refusal.data["is_over"]:

@@ -119,7 +119,10 @@ class PlacementResolver:
         return self._directory.group_replica(self._choose_group(record, distribution, id))
 
     def local_holder(self, request: Request, database: str, collection: str, id: DocumentId) -> Replica | None:
-        """Like `local_replica`, but with a shard key, return the replica of `guess_shard`."""
+        """Return this node's replica of the shard that should have a document, or None.
+
+        If the collection has a shard key, the id does not determine the shard, and the result is only a guess.
+        """
         if request.shard is not None or (shard_key := self.shard_key(database, collection)) is None:
             return self.local_replica(request, database, collection, id)
         group = self.guess_shard(request, database, collection, shard_key, id)
@@ -128,10 +131,11 @@ class PlacementResolver:
     def guess_shard(
         self, request: Request, database: str, collection: str, shard_key: str, id: DocumentId
     ) -> GroupId | None:
-        """Guess a document's shard from the binding in this node's replica of the id's home. Return None if unknown.
+        """Guess which shard has a document, or return None if this node cannot tell.
 
-        Safety: that replica may lag. A document that is found in the shard is the only one with its id, but a miss
-        proves nothing.
+        The shard that the id hashes to records where the document is, and this reads the local replica of that shard.
+        Safety: the replica may lag. A document that is found in the guessed shard is the only one with its id, but a
+        miss proves nothing.
         """
         record, key = self._directory.database_record(database), id_key(id)
         if record is None or not record.parts or (request.bound_to or record).group != record.group:

@@ -8,9 +8,9 @@ sees the change. The results of the work travel up in the request's `RequestRepo
     request.for_shard(group)                 a fork that runs in one group
     request.subrequest()                     a fork for a step: no idempotency key, and linearizable reads
 
-The caller of a fork merges its report if the client should see that report (`merging`). A `RequestOwner`, such as a
-call of the HTTP API, replaces its request when the caller is renewed or the deadline moves. So do not keep
-`owner.request` in a variable or a closure across such a change.
+A fork has its own report. To show that report to the client, run the fork inside `request.merging`. A `RequestOwner`,
+such as a call of the HTTP API, replaces its request when the caller's rights are refreshed or the deadline moves. So do
+not keep `owner.request` in a variable or a closure across such a change.
 """
 
 from __future__ import annotations
@@ -83,18 +83,18 @@ class ConsistentSnapshot(NamedTuple):
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class RecentSnapshot:
-    """A snapshot at one cluster time, filled in as its shards are read: see `database.snapshots.by_clock`."""
+    """A snapshot of all shards at one time of the cluster clock. A shard's log index is looked up when first read."""
 
     layout: tuple[GroupId, int] = (CATALOG_GROUP, 0)
-    """The primary shard and the shard layout of the database."""
+    """The database's primary shard, and the number of its shard layout, which each split increases."""
     time: int = 0
     """The snapshot's time on the cluster clock. 0 for an unsharded database, and before the first read."""
     is_time_final: bool = False
-    """False while only one shard has been read and `time` is provisional: it may be after that shard's next entry."""
+    """False while only one shard has been read. `time` is then provisional, and may change when a second is read."""
     indexes: dict[GroupId, Index] = field(default_factory=dict)
     """For each group that has been read, the index of the last entry in the snapshot."""
     commits: set[bytes] = field(default_factory=set)
-    """The cross-shard transactions that are part of the snapshot, although at `indexes` they are only prepared."""
+    """The cross-shard transactions that had committed by `time`, but that a shard had only prepared by then."""
     undecided: set[bytes] = field(default_factory=set)
     """The prepared transactions whose outcome has not been requested from the primary shard yet."""
     is_lasting: bool = False
@@ -107,7 +107,7 @@ class RecentSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class PastTime:
-    """A past operation time to read at. All groups of the database have passed it: see `database.reads.past`."""
+    """A past time to read at. The logs of all groups of the database have already advanced beyond it."""
 
     time: int
 
@@ -145,7 +145,7 @@ class SummedCosts(NamedTuple):
     keys_examined: int
     plan: Any
     index_name: str | None = None
-    """Always None, because each shard counts the use of its own index."""
+    """Always None. Index usage statistics are counted in each shard, so the sum names no index."""
 
 
 NO_COSTS: Final = SummedCosts(0, 0, None)
@@ -168,9 +168,9 @@ class RequestReport(Record, kw_only=True):
     violations: tuple[int, str] | None = None
     """How many documents were written despite violating the schema, and a description of the first violation."""
     key_begun_ms: int = 0
-    """If the primary shard has registered the key of a multi-shard write, the `Idempotency.begun_ms` for its shares."""
+    """For a write to several shards, the log time at which the primary shard registered its idempotency key, or 0."""
     is_key_registered: bool = False
-    """True if an earlier attempt has already registered the key in the primary shard: see `Request.has_fresh_key`."""
+    """True if an earlier attempt of the request has already registered its idempotency key in the primary shard."""
     catalog_outcome: Outcome | None = None
     """The outcome of a change of access, backup schedules or members: see `Router.change_catalog`."""
     work: QueryBudget | None = None
@@ -180,10 +180,10 @@ class RequestReport(Record, kw_only=True):
     scatter: Scatter | None = None
     """Set if a query or an update by filter was sent to all shards. Diagnostics report it."""
     extended_for_bytes: int = 0
-    """The largest size passed to `extended_for_size`, so that a retry after a split gets the same extra time."""
+    """The largest size in bytes for which the deadline was extended. A retry after a split gets the same extra time."""
 
     def merge(self, other: RequestReport) -> None:
-        """Merge a fork's report into this one: the state that served the fork, its costs and its violations."""
+        """Add the report of a derived request to this one: its log indexes, staleness, costs and schema violations."""
         self.extended_for_bytes = max(self.extended_for_bytes, other.extended_for_bytes)
         if other.work is not None:
             self.add_costs(other.work)
@@ -200,7 +200,10 @@ class RequestReport(Record, kw_only=True):
             self.add_violations(*other.violations)
 
     def add_costs(self, work: QueryBudget) -> None:
-        """Add the costs of a step, unless the request reports a query of its own. Keep the first plan."""
+        """Add the documents and keys that one step has examined to the totals, and keep the plan of the first step.
+
+        Do nothing if this report already describes a query that the request has run itself.
+        """
         known = NO_COSTS if self.work is None else self.work.costs
         if isinstance(known, SummedCosts) and (costs := work.costs) is not None:
             document_count = known.documents_examined + costs.documents_examined + work.joined_count
@@ -208,7 +211,7 @@ class RequestReport(Record, kw_only=True):
             self.work = QueryBudget(costs=summed)
 
     def merge_all(self, others: Sequence[RequestReport]) -> None:
-        """Like `merge`, for the reports of forks that have read different groups."""
+        """Merge the reports of derived requests that have each read a different group."""
         if len(others) > 1:
             indexes = tuple([index for other in others for index in other.indexes])
             oldest = tuple([index for other in others for index in other.oldest or other.indexes])
@@ -248,7 +251,7 @@ class Request(FrozenRecord, frozen=True):
     is_key_fresh: bool = False
     """True if the idempotency key was generated for this request, so no other request will ever use it.
 
-    Code that decides where a key is recorded uses `has_fresh_key`.
+    To decide in which shard to record the key, use `has_fresh_key`, which also considers earlier attempts.
     """
     is_deletion: bool = False
     """True if the request only deletes documents, so its idempotency key may be registered on a full disk."""
@@ -290,7 +293,7 @@ class Request(FrozenRecord, frozen=True):
     now_ms: int | None = None
     """The value of `$$NOW` in all shards and stages. If None, each step reads the clock."""
     write_times_ms: Sequence[int] = ()
-    """For the commit of a driver's transaction, the values of `$$NOW` that its statements may have stored."""
+    """When a MongoDB driver commits a transaction, the times that its earlier statements have used as `$$NOW`."""
     barriers: dict[GroupId, object] | None = None
     """The local replicas that have passed a read barrier for one step, and need none for later steps.
 
@@ -305,7 +308,7 @@ class Request(FrozenRecord, frozen=True):
     written: LatestWriteTime | None = None
     """If set, collects the operation time of the request's writes."""
     at: tuple[tuple[GroupId, Index], ...] | RecentSnapshot | PastTime = ()
-    """The snapshot that queries read, or empty for the current state. `database.history` supplies plain indexes."""
+    """The state that queries read: a log index for each group, a snapshot or a past time. Empty means the present."""
     validates: bool = True
     """False if the request asks to bypass schemas and validators (see `auth.permissions`)."""
     deadline_max_ns: int = 0
@@ -315,13 +318,13 @@ class Request(FrozenRecord, frozen=True):
     span: Span | None = None
     """The parent for the spans of the request's steps. None if the request is not traced."""
     hold_ticket: str = ""
-    """The ticket of the request's own holds, which therefore do not block its commands: see `node.wait_table`."""
+    """Identifies the request to the leader's in-memory document locks, so that its own locks do not block it."""
     slot: Slot = NO_SLOT
-    """The place of the client's request in its lane, which all derived requests share: see `node.admission`."""
+    """The client request's entry in admission control, which limits concurrency. Derived requests share it."""
     is_later_step: bool = False
     """True if part of the client's request may have run already. Admission then neither queues nor drops this step."""
     command_report: RequestReport | None = None
-    """In a statement of a driver's write, the report of the whole command, which diagnostics read."""
+    """If this is one statement of a MongoDB write command, the report of the whole command, for diagnostics."""
     label: str = ""
     """The label that history records with the request's writes."""
     on_behalf_of: str = ""
@@ -345,7 +348,10 @@ class Request(FrozenRecord, frozen=True):
 
     @property
     def has_fresh_key(self) -> bool:
-        """Whether a shard may decide the idempotency key alone, without a registration in the primary shard."""
+        """Whether no other request or attempt can have registered the idempotency key in the primary shard.
+
+        A shard can then check the key against its own records alone.
+        """
         return self.is_key_fresh and not self.report.is_key_registered
 
     @property
@@ -368,7 +374,10 @@ class Request(FrozenRecord, frozen=True):
         return max((index for named, index in self.min_index if named == group), default=Index(0))
 
     def extended_for_size(self, byte_count: int) -> Request:
-        """Return the request with its default timeout extended for a large body or document. Not cumulative."""
+        """Return a copy whose default timeout is extended in proportion to `byte_count`.
+
+        Repeated calls do not add up: the largest size decides.
+        """
         more_ns = byte_count // MIB * REQUEST_TIMEOUT_MS_PER_MIB * NS_PER_MS - self.allowed_ns
         if more_ns <= 0 or self.deadline_max_ns <= self.deadline_ns:
             return self
@@ -416,19 +425,19 @@ class Request(FrozenRecord, frozen=True):
         return self._replace(report=RequestReport(), is_key_fresh=self.has_fresh_key)
 
     def for_shard(self, group: GroupId) -> Request:
-        """Return a fork for one group of a sharded database."""
+        """Return a copy of the request that runs in one shard, with an empty report."""
         return self._replace(report=RequestReport(), is_key_fresh=self.has_fresh_key, shard=group)
 
     @contextmanager
     def merging(self, fork: Request) -> Iterator[Request]:
-        """Yield a fork of this request, and merge its report afterwards, even if its work has failed."""
+        """Yield `fork`, a copy of this request. On exit, even by an error, merge its report into this request's."""
         try:
             yield fork
         finally:
             self.report.merge(fork.report)
 
     def with_shard_span(self) -> Request:
-        """Return a request from `for_shard` with a span of its own, if it is traced. The caller ends that span."""
+        """If the request is traced, return a copy with a child span for its shard. The caller ends the span."""
         if self.span is None or self.shard is None:
             return self
         return self._replace(span=self.span.start_child("shard", {GROUP_ATTRIBUTE: self.shard}))

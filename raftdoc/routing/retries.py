@@ -49,9 +49,9 @@ class RoutingRetries:
     def run_bound(
         self, operation: Operation[P, T], request: Request, database: str, /, *args: P.args, **kwargs: P.kwargs
     ) -> Coroutine[Any, Any, T]:
-        """Like `run`, for a write with several steps. The operation gets a request that is bound to one database.
+        """Like `run`, but make the operation fail if another database takes over the name between its steps.
 
-        Safety: a database that is recreated under this name would not have the idempotency keys of the earlier steps.
+        Safety: the new database would lack the idempotency records of the earlier steps.
         """
         return self._repeat(operation, request, database, args, kwargs, binds=request.bound_to is None)
 

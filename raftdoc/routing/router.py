@@ -1,13 +1,15 @@
 """Finds the leader of a group and sends it a command, with one deadline for all attempts.
 
 This is the retry loop for commands; `dispatcher` has the one for RPCs, and `retries` those for routing errors. It
-retries a command that certainly had no effect (no leader, not the leader, draining, locked, held). It retries after
-an unknown outcome only if an idempotency key makes that safe. A command that lacks permits for a unique index across
-shards obtains them here (`claims`), and so does one that lacks the bindings of its ids (`bindings`). A command
-that moves documents between shards is prepared, and committed by `Router.commit_move`.
+retries a command that certainly had no effect, for example because the group had no leader or a document was locked. It
+retries after an unknown outcome only if an idempotency key makes that safe.
 
-A command with an idempotency key that targets a retired shard can only get a stored outcome or a rejection. If the
-primary shard has archived that shard's records, it gives the same result, so the command is sent there.
+A shard may reject a command until other shards have reserved its unique keys (`claims`), or have recorded where its ids
+are stored (`bindings`). The loop then takes those steps, and resends the command. A command that moves documents
+between shards runs as a two-phase commit, which `Router.commit_move` completes.
+
+A shard that a split has retired can answer a command with an idempotency key only with a stored outcome or a rejection.
+Once the primary shard has archived those outcomes, the command is sent to the primary shard instead.
 """
 
 from __future__ import annotations
@@ -88,7 +90,7 @@ READS_PER_ITERATION = 16
 PRECLAIM_BYTES_MAX = 128 * KIB
 """Unique keys are extracted in advance only from commands up to this size. For larger ones, apply reports them."""
 MOVE_DOUBLINGS_MAX = 3
-"""How often a retried move may double the time for which it holds its locks, so that a slow move can finish."""
+"""Each retry of a move between shards doubles its lock timeout, at most this often, so that a slow move can finish."""
 TICKET_TTL_MS = 2 * TRANSACTION_MS
 """How long permits stay valid: as long as the largest transaction may take."""
 
@@ -269,7 +271,7 @@ class Router:
         self._reads_in_iteration = 0
         self._readers_in_iteration = set[object]()
         self.commit_move: Callable[[GroupId, bytes, Outcome, int], Awaitable[Outcome]] | None = None
-        """Commits the transaction of a prepared MOVE. The database layer sets this, because it owns the coordinator."""
+        """Commits a prepared move of documents between shards. The database layer's coordinator provides it."""
 
     def start_write(
         self,
@@ -309,7 +311,9 @@ class Router:
         return first.future
 
     def _can_bind_itself(self, group: GroupId, id_key: bytes) -> bool:
-        """Return whether `group` is the id's home, and so can bind the id in the command that creates its document."""
+        """Return whether the id hashes to `group`. That shard records where the id's document is stored, so it can
+        create the document without a separate BIND command.
+        """
         record = self._directory.owning_database(group)
         is_home = record is not None and bool(record.parts) and find_home(record.parts, id_key) == group
         return is_home and self._directory.cluster_version >= Feature.FREE_IDS
@@ -364,8 +368,8 @@ class Router:
         if database is None and request is not None:
             database = self._directory.database_name_of(group)
         while True:
-            # Retry a held command without a backoff: it has already waited at the leader, and later writers would
-            # overtake it.
+            # If the command was blocked by another writer's document lock, retry without a backoff. It has already
+            # waited at the leader, and later writers would overtake it.
             is_held = last is not None and request is not None and is_held_error(last)
             if last is not None and not is_held:
                 receiver = self._destination_group(group, command)
@@ -416,7 +420,10 @@ class Router:
     async def _attempt_move(
         self, group: GroupId, command: bytes, id: bytes, routes: list[Route], deadline_ns: int, request: Request | None
     ) -> Outcome:
-        """Run a command that may move documents, as the transaction `id`. If that aborts, the outcome is `locked`."""
+        """Run a command that may move documents between shards, as the cross-shard transaction `id`.
+
+        If the transaction aborts, the outcome is `locked`, which makes the caller retry.
+        """
         waiter: asyncio.Future[Outcome] = self._loop.create_future()
         self._attempt(group, wrap_with_routes(wrap_with_move(command, id), routes), deadline_ns, waiter, request)
         if (outcome := await waiter).code != DEPARTING:
@@ -425,7 +432,10 @@ class Router:
         return await self.commit_move(group, id, outcome, deadline_ns)
 
     def _continue_waiting(self, request: Request) -> Request:
-        """Free the slot of a request whose document is held, and return a copy with a ticket for its next attempt.
+        """Prepare to retry a request that is waiting for another writer's lock on a document.
+
+        Free its admission slot, so that other requests can run. Return a copy whose `hold_ticket` is set, so that the
+        leader can tell the retry from a new command.
 
         Raises:
             Cancelled: an administrator has cancelled the request.
@@ -445,7 +455,11 @@ class Router:
         lack: Outcome | list[WantedUniqueKey],
         deadline_ns: int,
     ) -> list[Route]:
-        """Obtain what a rejected command lacked: permits, its author, a search for its key, or bindings (returned)."""
+        """Obtain what a shard needs before it accepts a command that it has rejected.
+
+        That is one of: reservations of unique keys, the command's author, a search for its idempotency key in the other
+        groups, or the records of which shard stores its ids. Only the last of these yields routes to attach.
+        """
         if isinstance(lack, list) or lack.code == UNCLAIMED:
             await _claim_unique_keys(claimer, group, lack)
         elif lack.code == MOVING:
@@ -480,7 +494,7 @@ class Router:
         return routes
 
     def record_of_shard(self, group: GroupId) -> DatabaseRecord:
-        """Return the record of a shard's database. Raise Resharded unless the shard is in its current layout."""
+        """Return the catalog record of a shard's database. Raise Resharded if a split has replaced the shard."""
         record = self._directory.owning_database(group)
         if record is None:
             raise self._directory.not_found_error(group)
@@ -489,7 +503,7 @@ class Router:
         return record
 
     def create_binder(self, record: DatabaseRecord, route: Route, deadline_ns: int) -> IdBinder:
-        """Return a binder for the shards in `record`. It keeps using that layout even if a split replaces it."""
+        """Return an `IdBinder` for the shards in `record`. It keeps using them even if a split replaces them."""
         back_off = partial(self.back_off, deadline_ns=deadline_ns, last=Locked("another write is taking over an _id"))
         ask, bind = (
             partial(self._send_step, deadline_ns=deadline_ns),
@@ -498,7 +512,10 @@ class Router:
         return IdBinder(record.parts, route, ask, bind, back_off)
 
     async def _send_step(self, group: GroupId, command: bytes, deadline_ns: int, waits: bool = True) -> Outcome:
-        """Send an idempotent command that precedes a write. Its errors report that write as not applied."""
+        """Send an idempotent command that prepares for a client's write.
+
+        That write has not been sent yet, so any error is marked as "not applied".
+        """
         with mark_errors_not_applied():
             return await self.write(group, command, deadline_ns, has_key=True, waits=waits)
 

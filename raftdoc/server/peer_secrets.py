@@ -39,7 +39,10 @@ POLL_INTERVAL_S: Final = 1.0
 
 
 def choose_implicit_secrets(catalog: CatalogMachine | None, account_secret: bytes) -> tuple[bytes, bytes]:
-    """Return the two peer secrets for the node's state, according to the table in the module docstring."""
+    """Return the two secrets with which this node authenticates to its peers if none is configured.
+
+    They depend on whether the node has a catalog, and on whether the cluster has users.
+    """
     if catalog is None or catalog.cursor_key is None:
         return account_secret, EMPTY_SECRET
     catalog_secret = hmac.digest(catalog.cursor_key, b"raftdoc peers", "sha256")

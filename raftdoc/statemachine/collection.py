@@ -144,7 +144,7 @@ class Collection:
 
     @property
     def has_collation_tables(self) -> bool:
-        """Whether the id index pins an ICU version. Only nodes with that version can then hold a replica."""
+        """Whether the id index pins a version of the ICU collation tables. All replicas then need that version."""
         index = self.find_index(ID_INDEX_NAME)
         return index is not None and index.definition.tables is not None and index.definition.state != "failed"
 

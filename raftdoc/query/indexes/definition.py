@@ -131,10 +131,10 @@ class IndexDefinition(NamedTuple):
     it is not part of the index's identity.
     """
     positional: bool = False
-    """Whether a numeric path component, as in `a.0.b`, is a field name only for elements that have such a field.
+    """Whether `a.0.b` reads "0" as a field name only in those elements of the array `a` that have a field "0".
 
-    Older indexes also have a null entry for the elements that lack the field. The flag depends on the cluster version
-    at creation, so it is not part of the index's identity.
+    If False, as in older indexes, the elements without that field get a null entry. The cluster version at creation
+    decides the flag, so two definitions that differ only in it count as the same index.
     """
     driver_options: dict[str, JsonValue] | None = None
     """Options without an effect, as a MongoDB driver gave them. Object mappers rebuild an index that is listed with
@@ -162,7 +162,7 @@ class IndexDefinition(NamedTuple):
 
     @property
     def may_lack_nulls(self) -> bool:
-        """Whether the index may lack a null entry for a document with an array that matches a condition on null."""
+        """Whether a document with an array can match `{field: null}` although the index has no null entry for it."""
         return self.sparse or self.positional
 
     @property

@@ -75,7 +75,7 @@ def encode_exact_values(values: Sequence[Any]) -> bytes:
 
 
 def needs_exact_value(value: Any) -> bool:
-    """Return whether this value's key is lossy, so that its index entry needs an `exact` part."""
+    """Return whether the index entry must store the value beside its key, as for 1.0, which has the same key as 1."""
     return value.is_integer() if type(value) is float else type(value) not in LOSSLESS_KEY_TYPES
 
 

@@ -337,8 +337,8 @@ class _ArrayExpansion:
             return
         array_paths = {self._paths[field][: depths[field]] for field in arrays}
         if len(array_paths) > 1 and self._is_positional:
-            # Nested arrays, such as `a.0.b` inside `a`, are not parallel. Expand the outer one now, and the inner one
-            # later.
+            # Two arrays can be indexed together if one is inside the other, as `a.0.b` is inside `a`. Expand the outer
+            # array now, and the inner one later.
             outer = min(array_paths, key=len)
             if all(path[: len(outer)] == outer for path in array_paths):
                 array_paths, arrays = {outer}, [field for field in arrays if depths[field] == len(outer)]
@@ -366,7 +366,7 @@ class _ArrayExpansion:
         return value, depth
 
     def _may_name_field(self, number: str, array: list[JsonValue]) -> bool:
-        """Return whether a numeric component must also be tried as a field name in each element of an array."""
+        """Return whether a path component such as "0" may name a field of the array's elements, besides a position."""
         if not self._is_positional:
             return self._work.has_object(array, self._name)
         self._work.spend(len(array) // TESTS_PER_STEP, self._name)

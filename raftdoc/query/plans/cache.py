@@ -1,13 +1,13 @@
 """Caches the chosen plan by the shape of a query, so that the same query with other values need not be planned again.
 
-The *shape* is everything that `access` looks at except the keys of the intervals: the structure of the conditions,
-including those of a row filter, the sort and the needed paths. A *template* is a plan without its ranges. It records
-which conditions bounded each field, and computes the ranges from the corresponding conditions of a later query. If more
-than the ranges depends on the values, as with a partial or a collated index, only the choice of the index is cached,
-and `access` builds its plan again. Either way, the planner would have considered that plan too.
+The *shape* is a query without its values: the structure of its conditions (including the caller's row filter), its
+sort, and the paths that it reads. A *template* is a plan without its index ranges. It records which conditions bounded
+each index field, and computes the ranges from the corresponding conditions of a later query. With a partial or a
+collated index, the values affect more than the ranges. Then only the choice of the index is cached, and the plan is
+built again. Either way, the cache returns only plans that the planner would have considered.
 
-If all conditions are plain, the shape of the parsed filter already determines that structure. The entry is then found
-by that shape, and bound from the filter's values, without building its tree.
+A condition is *plain* if it compares a field with a scalar, or with a list of scalars. If all conditions are plain, the
+cache entry is found and filled in without building the filter's syntax tree.
 
 A cached plan is known to be good only if it reads nothing but the result. Any other plan is used *on trial*: if the
 query does much more work than the one that was planned, `replan_if_misjudged` runs it again from the start with a new
@@ -101,7 +101,7 @@ class QueryShape:
         self.leaves: list[Any] = []
         """The plain comparisons and lists that `describe` has found, also in the branches of an `$or`."""
         self.is_plain = True
-        """True until `describe` finds a condition whose structure depends on its values."""
+        """The comparisons and `$in` conditions on scalars, including those in the branches of an `$or`."""
         self.structure = self.describe()
 
     def describe(self) -> tuple[object, ...] | None:
@@ -184,15 +184,15 @@ class _FieldTemplate(NamedTuple):
     are_points: bool
     """The order in which entries are read, and whether they are merged, depends on this and on `interval_count`."""
     operators: tuple[str, ...]
-    """The operator of each source, if the sources are one plain `$in` or only plain inequalities. Else empty."""
+    """The operators of the field's conditions, if these are one `$in` or only inequalities, on scalars. Else empty."""
 
     def bind(self, values: Sequence[Any], shape: QueryShape | None) -> Sequence[tuple[bytes, bytes]] | None:
         """Return the ranges for the conditions of a query, or None if their intervals are of another form."""
         sources, is_descending, interval_count, were_points, operators = self
         if operators == _LIST:
             keys = sorted(set(ascending_keys(values[sources[0][0]])))
-            # A plan that was made for a longer list is also valid for a shorter one: it only overestimates its run
-            # count.
+            # A plan for a longer `$in` list also works for a shorter one. It only overestimates how many sorted ranges
+            # it must merge.
             is_alike = 0 < len(keys) <= interval_count
             return intervals_to_ranges(PointIntervals(keys), is_descending=is_descending) if is_alike else None
         if operators:
@@ -230,7 +230,7 @@ class _PlanTemplate(NamedTuple):
 
     @property
     def needs_only_values(self) -> bool:
-        """Whether `bind` can compute the ranges from the values alone, without a `QueryShape`."""
+        """Whether the filter's values suffice to compute the index ranges, without an analysis of its conditions."""
         return all(each.operators for each in self.fields) and all(each.needs_only_values for each in self.branches)
 
     def bind(self, filter: Filter, values: Sequence[Any], shape: QueryShape | None) -> Plan | None:
@@ -340,7 +340,11 @@ class PlanReuse:
         return plans
 
     def _offer(self, entry: _CacheEntry, plan: Plan, filter: Filter, is_ideal: bool, allows_trial: bool) -> None:
-        """Cache a new plan: immediately if it is ideal, or else at the end of the request if a trial is allowed."""
+        """Cache a new plan, immediately if it is the best for any values (`is_ideal`).
+
+        If the request could restart after a bad plan (`allows_trial`), any other plan is cached when the request ends
+        and its cost is known. Otherwise it is cached only if it reads few keys.
+        """
         if is_ideal:
             _store(entry)
         elif allows_trial:
@@ -381,7 +385,7 @@ class PlanReuse:
 def _bind_entry(
     key: tuple[object, ...], reader: DocumentReader, filter: Filter, values: Sequence[Any], shape: QueryShape | None
 ) -> tuple[_CacheEntry | None, Plan | None]:
-    """Return the cache entry for `key`, if it is valid for the reader's indexes, and its plan bound to `values`."""
+    """Return the cache entry for `key` and its plan for `values`. Ignore an entry if the indexes have changed."""
     entry: _CacheEntry | None = get_slot(hash(key)).entry
     if entry is None or entry.key != key or entry.indexes != reader.indexes:
         return None, None
@@ -479,9 +483,9 @@ def _build_template(plan: Plan, shape: QueryShape, sources: dict[int, tuple[int,
     if len(branches) < len(plan.branches):
         return None
     equalities, bounded = list[tuple[int, bool]](), list[_FieldTemplate]()
-    # Ignore the "not an array" test that accompanies each comparison of a `$expr`, because it narrows no range. Safety:
-    # recognize the test by its node, not by its full interval. Another condition, such as `$not: {$gt: true}`, may have
-    # the full interval for only some values.
+    # Each comparison of a `$expr` comes with a test that the field is not an array. That test narrows no index range,
+    # so leave it out of the template. Safety: recognize it by its node type, not by the fact that it allows all keys. A
+    # condition such as `$not: {$gt: true}` allows all keys too, but narrows the range with another operand.
     negated = {at: node.child for at, node in enumerate(shape.nodes) if type(node) is Not}
     array_guards = {at for at, node in negated.items() if type(node) is TypeIs and node.is_array_test}
     for field, bounding in zip(plan.fields, plan.bounding_conditions, strict=False):

@@ -98,8 +98,8 @@ class EntryScan:
             self._wanted -= size
         else:
             size = self._size
-            # With a limit, grow the chunks linearly instead of doubling them. Half of the last chunk is fetched in vain
-            # on average, and linear growth balances that waste against the cost of starting each chunk.
+            # A query with a limit stops in the middle of a chunk, and wastes the rest of it. So grow its chunks
+            # linearly instead of doubling them, which balances that waste against the cost of each new chunk.
             self._size = min(size + (CHUNK_COST_DOCUMENTS if self._is_limited else size), CHUNK_SIZE_MAX)
         # Take at most `size` ranges, because each range costs a seek even if it is empty.
         return size, ranges[max(0, left - size) : left][::-1] if reverse else ranges[-left : len(ranges) - left + size]
@@ -114,7 +114,7 @@ class EntryScan:
     def _read_ids(
         self, ranges: Sequence[KeyRange], count: int, after: tuple[bytes, bytes] | None, reverse: bool
     ) -> tuple[list[IndexEntry], int]:
-        """Like `DocumentReader.read_entries`, for a branch that scans the documents by id instead of an index."""
+        """Read up to `count` document ids as if they were index entries. Also return how many ranges are exhausted."""
         found: list[IndexEntry] = []
         for number, whole in enumerate(ranges):
             bounds = whole if after is None else clip_range(whole, after[1] if reverse else after[1] + b"\0", reverse)

@@ -137,10 +137,11 @@ def run_plan(
     skip: RowSkipper | None = None,
     sink: DocumentSink | None = None,
 ) -> Rows:
-    """Yield the rows of a plan after a position, in its order. Without a predicate, every document matches.
+    """Yield the rows of a plan in its order, starting after `after`. Without a predicate, every document matches.
 
-    `row_count` is the number of rows that the caller probably needs. The caller has to pass the rows through
-    `skip.skip_rows`. The first documents may go to `sink` instead. With a sink, a row's position may have only its id.
+    `row_count` is the number of rows that the caller probably needs. This function may skip only some of the rows that
+    `skip` counts, so the caller must pass the result through `skip.skip_rows`. With a `sink`, the first matches may be
+    added to it instead of being yielded, and the cursor position of a yielded row may lack its index key.
 
     Raises:
         QueryOverBudget: there are too many documents.
@@ -151,7 +152,8 @@ def run_plan(
     if sink is not None and after is None and _needs_only_id_keys(plan):
         counters.begin_plan(plan)
         if row_count is not None and sink.capacity + (skip.left if skip else 0) < row_count:
-            # Read one extra entry, to learn whether more rows follow the last row, which the sink leaves to the caller.
+            # The sink takes fewer rows than the caller needs, so the caller builds a cursor from the last row. Read one
+            # extra entry, to learn whether another page follows.
             row_count += 1
         id_keys = EntryScan(plan, reader, counters, row_count).iter_id_keys()
         return fetch_matching_rows(id_keys, plan, reader, predicate, counters, skip, sink, id_key_of=None)
@@ -239,7 +241,7 @@ def fetch_matching_rows(
     *,
     id_key_of: Callable[[Any], bytes] | None = _ENTRY_ID_KEY,
 ) -> Rows:
-    """Fetch the documents of a plan's entries, and yield those that match. See also `fetch_batches`."""
+    """Fetch the documents that chunks of index entries point to, and yield the rows of those that match."""
     if not plan.needs_predicate:
         predicate = None
         chunks = skip.skip_entries(chunks) if skip is not None and skip.left else chunks
@@ -254,8 +256,8 @@ def _fetch_unless_covered(
     chunks: EntryChunks, plan: Plan, reader: DocumentReader, counters: QueryCounters
 ) -> Iterator[Batch]:
     for chunk in chunks:
-        # Guess from the first id whether the chunk has non-string ids, which need their documents. If the guess is
-        # wrong, `_match_each` fetches those documents one by one.
+        # Only a string id can be recovered from an index entry, so other ids need their documents. Judge the whole
+        # chunk by its first id. `_match_each` later fetches any document that is still needed.
         if plan.needs_id and chunk and chunk[0].id_key[0] != KEY_STRING:
             yield from fetch_batches((chunk,), _ENTRY_ID_KEY, reader, counters.budget)
         else:
@@ -271,11 +273,14 @@ def _match_batches(
     skip: RowSkipper | None,
     sink: DocumentSink | None,
 ) -> Rows:
-    """Test each batch, and count its documents as examined, but only up to the last match that the caller takes."""
+    """Filter each batch of documents, and add the matches to `sink` or yield them as rows.
+
+    If the caller stops early, the documents after its last match do not count as examined.
+    """
     for items, bodies in batches:
         matches: Sequence[int] | None = None
         documents = None
-        # Test the batch as a whole only without `documents_max`, which must stop the query at the exact document.
+        # A query must stop exactly at its limit of examined documents, so with that limit they are tested one by one.
         if bodies and counters.documents_max is None and all(bodies) and max(map(len, bodies)) <= WIDE_DOCUMENT_BYTES:
             matches, documents = (range(len(bodies)), None) if predicate is None else predicate.select(bodies)
         if matches is None:
@@ -313,7 +318,9 @@ def _match_each(
     predicate: BoundFilter | None,
     counters: QueryCounters,
 ) -> Rows:
-    """Test a batch's documents one by one, for when a test may be slow or fail, or a document is not yet fetched."""
+    """Test a batch's documents one by one. This is the slow path, for large or unfetched documents and for filters that
+    may be slow or raise.
+    """
     budget, byte_count, row_count = counters.budget, 0, 0
     for item, stored in zip(items, bodies, strict=True):
         assert stored is not None, "an index entry has no document"
@@ -343,7 +350,7 @@ def _pause_after(item: bytes | IndexEntry, counters: QueryCounters) -> Rows:
 
 
 def _position_of(item: Any, plan: Plan) -> CursorPosition:
-    """Return the position of an id key, or of an index entry."""
+    """Return the cursor position for `item`, which is an id key or an index entry."""
     if type(item) is bytes:
         return new_tuple(CursorPosition, ("q" if plan.reverse else "p", 0, b"", item))
     if plan.index is None:

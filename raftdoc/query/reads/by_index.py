@@ -43,7 +43,9 @@ from raftdoc.query.stages.stage import DocumentStream, JoinEquality, JoinSeek, R
 SCAN_THRESHOLD_DIVISOR: Final = 16
 """A run counts as a scan if it examines at least 1/SCAN_THRESHOLD_DIVISOR of the collection."""
 UNIQUE_LOOKUP_COST: Final = 1
-"""The lookup cost for a unique field. Each value has at most one match, so a batch never reads needless documents."""
+"""The fixed cost of a join's lookup by a unique field, in documents. It is not 0, so that such lookups are batched:
+each value has at most one match, and a batch reads no more than separate lookups would.
+"""
 READS_PER_PAUSE: Final = 12
 """The number of index seeks between two pauses. A seek and its few entries take about 50 microseconds."""
 
@@ -120,13 +122,14 @@ class IndexedJoinFinder:
         head = split_pipeline_head(pipeline.stages)
         others, rest = head.filter.restrict_to(self._reader.row_filter), head.rest
         if others.fields is None or path[0] in others.fields:
-            # No shared plan: with a second condition on the path, the form of the ranges would depend on the value.
+            # One plan cannot serve all join values if the filter has another condition on the joined field, because the
+            # index ranges would then differ in form.
             return None
         if may_fail(others.root):
-            # No shared plan: a batch could raise an error for a document that a later `$limit` would never reach.
+            # The filter can raise, and reading ahead could raise for a document that a later `$limit` never reaches.
             return None
         if rest.stages and isinstance(rest.stages[0], Count | GroupStage):
-            # No shared plan: `$count` and `$group` have their own plans, which may not need to read the documents.
+            # Leave `$count` and `$group` to the ordinary planner, which may answer them without reading documents.
             return None
         head = head.with_condition(Compare(path, "$eq", value))
         head.rest = _EMPTY_HEAD.rest
@@ -194,7 +197,7 @@ class IndexedJoinFinder:
         counters = run.counters
         self._examined += counters.documents_examined
         examined = max(counters.documents_examined, counters.keys_examined)
-        # Reset the counters, because a `JoinSeek` reuses them for its next values.
+        # Reset the counters, because a join may run the same plan again for its next values.
         counters.documents_examined = counters.keys_examined = 0
         if examined * SCAN_THRESHOLD_DIVISOR >= self._reader.document_count:
             self._scanned[_bounded_paths(run.plan)] += examined
@@ -203,7 +206,7 @@ class IndexedJoinFinder:
 def _read_first_entries(
     plans: Iterable[Plan], skip: int, row_count: int | None, reader: DocumentReader, counters: QueryCounters
 ) -> EntryChunks:
-    """Yield the entries from `skip` up to `row_count` of each plan, in chunks whose documents are fetched together."""
+    """Yield in chunks the index entries of all plans, taking from each plan only the slice `[skip:row_count]`."""
     found: list[IndexEntry] = []
     read_count = 0
     for plan in plans:
@@ -222,9 +225,9 @@ def _read_first_entries(
 
 
 def _build_range_function(plan: Plan, path: Path, value: JsonValue) -> Callable[[JsonValue], list[KeyRange]] | None:
-    """Return a function that computes the plan's ranges for another value at `path`.
+    """Return a function that computes the plan's index ranges if `path` must equal another scalar instead of `value`.
 
-    Return None unless the ranges alone decide the equality, and have the same form for every ordinary scalar.
+    Return None if the ranges do not fully enforce that equality, or if another scalar could need a different plan.
     """
     if plan.index is None or plan.insertions or not plan.is_bounded or not is_usable_for_any_values(plan.index):
         return None

@@ -162,10 +162,10 @@ def execute_find(
 
 
 class PageBuilder:
-    """Projects the documents of a page. A projection that only selects fields is applied in batches.
+    """Collects and projects the documents of a result page. A projection that only selects fields runs in batches.
 
-    As a `DocumentSink`, it accepts the page's last document only if no page follows, because the next page's cursor
-    needs the position in that document's row.
+    A plan can add documents in bulk, without their cursor positions. If another page may follow, `capacity` leaves out
+    the last document, which must arrive as a row because the next page starts at its position.
     """
 
     __slots__ = (
@@ -178,12 +178,12 @@ class PageBuilder:
         self.is_closed = False
         self.documents: list[bytes] = []
         self._projected_count = self._projected_bytes = 0
-        """The count and size of the documents projected so far. The later documents are still in stored form."""
+        """The count and size of the leading `documents` that have been projected. The rest await the projection."""
         self.byte_count = 0
         """The size of `documents`. A pending projection can only reduce it, and none is pending in a full page."""
 
     def iter_documents(self, rows: Rows) -> Iterator[bytes | None]:
-        """Stream the documents of a page that needs no cursor, with None for each pause, without buffering them all."""
+        """Yield the projected documents without buffering the whole page, and None wherever the caller may pause."""
         for row in rows:
             is_due = row is None or self.add(row) or self.byte_count >= SCAN_SLICE_BYTES
             if self.is_closed:

@@ -1,9 +1,13 @@
-"""Prepares the *frame* of a read request: everything except its filters, its page and its time limit.
+"""Caches the parsed *frame* of a read request: the part that stays the same when an application repeats a query.
 
-For a find, that is the sort, the projection, the collation and the other options. For a pipeline, it is all stages
-except the top-level filters that have a shape (see `filters.shapes`), the vector and the filter of a `$vectorSearch`,
-and the *constants*: the counts of `$skip` and `$limit`, and the literals in the `let` of a `$lookup`. The key of a
-frame is its JSON. The ordinary parsers parse it, and report every error.
+For a find, the frame is the sort, the projection, the collation and the other options, but not the filter, the paging
+or the time limit. For a pipeline, it is all stages, with these parts taken out:
+
+- the top-level `$match` filters that `filters.shapes` caches separately
+- the vector and the filter of a `$vectorSearch`
+- the *constants*: the counts of `$skip` and `$limit`, and the literals in the `let` of a `$lookup`
+
+A frame's JSON is its cache key. The ordinary parsers parse it, and report every error.
 """
 
 from __future__ import annotations
@@ -43,7 +47,10 @@ MATCH_STAGES_MAX: Final = 4
 """More filters with a shape could exceed the size limits together."""
 LITERALS_MAX: Final = 8
 LITERAL_BYTES_MAX: Final = 100
-"""A `let` literal beyond these limits stays in the frame, so that it counts towards the frame's size limit."""
+"""The most literals of one `let` that are left out of a pipeline's cache key, and the largest size of each.
+
+Other literals stay in the key, so that the limit on the key's size applies to them.
+"""
 VECTOR_STAGE: Final = "$vectorSearch"
 _COUNT_MIN: Final = {"$skip": 0, "$limit": 1}
 _CACHEABLE_OPERATORS: Final = (INLINE_STAGE_OPERATORS - {"$text", "$geoNear"}) | {
@@ -65,7 +72,7 @@ class PreparedPipeline(NamedTuple):
 
 _UNUSABLE_FRAME: Final = PreparedPipeline(Pipeline(()))
 _Constants: TypeAlias = list[tuple[int, str | None, Value]]
-"""For each constant, the position of its stage, its name if it is in a `let`, and its value."""
+"""The values left out of a pipeline's cache key, each as (stage position, `let` variable or None, value)."""
 
 
 def find_frame_slot(*frame: object) -> CacheSlot | None:
@@ -92,13 +99,13 @@ def prepare_pipeline(specs: Value, collation: Collation | None, collation_spec: 
     if type(specs) is list and len(specs) <= FRAME_STAGES_MAX:
         frame = [_remove_values(stage, at, collation, filters, constants) for at, stage in enumerate(specs)]
         if constants and type(specs[0]) is dict and not SEARCH_STAGES.isdisjoint(specs[0]):
-            # Put the constants back into the frame. A search expands to several stages, which would shift their
-            # positions.
+            # Constants are substituted later by stage position, but parsing expands a search into several stages and
+            # shifts the positions. So leave the constants in place.
             while constants:
                 position = constants.pop()[0]
                 frame[position] = specs[position]
         if (slot := find_frame_slot(frame, collation_spec, [*filters])) is not None:
-            # Constants often repeat, so the entry caches the template bound to the latest constants. They are compared
+            # Requests often repeat their constants, so cache the pipeline with the latest ones filled in. Compare them
             # by repr, because 1 == 1.0 == True.
             bound, template = slot.entry = slot.entry or ("[]", _parse_frame(frame, collation, [*filters]))
             if (text := repr(constants)) != bound and template is not _UNUSABLE_FRAME:
@@ -119,7 +126,7 @@ def prepare_pipeline(specs: Value, collation: Collation | None, collation_spec: 
 def _remove_values(
     stage: Value, position: int, collation: Collation | None, filters: dict[int, Filter], constants: _Constants
 ) -> Value:
-    """Return a stage without the parts that differ between requests. Add them to `filters` and `constants`."""
+    """Return a stage with placeholders for its request-specific values, which are added to `filters` or `constants`."""
     if type(stage) is not dict or len(stage) != 1:
         return stage
     ((name, operand),) = stage.items()
@@ -145,7 +152,7 @@ def _remove_values(
 
 
 def _is_short_literal(spec: Value) -> bool:
-    """Return whether an expression is an ordinary scalar that is too short to count towards any size limit."""
+    """Return whether an expression is a scalar literal of at most LITERAL_BYTES_MAX. Null, NaN and regexes are not."""
     if type(spec) is str and spec[:1] == "$":
         return False
     value = spec["$literal"] if type(spec) is dict and spec.keys() == {"$literal"} else spec
@@ -171,7 +178,11 @@ def _parse_frame(specs: list[Value], collation: Collation | None, positions: lis
 
 
 def _add_head(template: PreparedPipeline, positions: list[int]) -> PreparedPipeline:
-    """Return the template with its head, if the filters at `positions` come first in the rewritten pipeline."""
+    """Return the template with `head` set to its optimized stages, split into the leading query and the rest.
+
+    `head` omits the `$match` stages at `positions`, which each request supplies. It is None unless the optimizer moves
+    those stages to the front.
+    """
     pipeline = template.pipeline
     stages = optimize_stages(pipeline.stages)
     are_first = all(stage is pipeline.stages[at] for stage, at in zip(stages, positions, strict=False))

@@ -186,9 +186,10 @@ class PipelineHeadRun:
         return self.plans.chosen if self._run is None else self._run.plan
 
     def replace_plan(self, plan: Plan, filter: Filter) -> None:
-        """Make the next `output` run `plan` with `filter`, which omits the conditions that the plan's ranges decide.
+        """Make the next call of `output` run `plan`. `filter` has the conditions that the plan's ranges do not enforce.
 
-        No stage may follow the head. Setting the hint prevents a columnar scan, which would ignore the ranges.
+        The pipeline must consist only of its leading query. The plan is also set as the hint, because `output` could
+        otherwise choose a columnar scan, which ignores the ranges.
         """
         self.plans, self._query = PlanChoice(plan, ()), Selection(filter=filter, hint=plan.name)
 

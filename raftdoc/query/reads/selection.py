@@ -70,13 +70,13 @@ def choose_plans(
     explains: bool = False,
     usable: Callable[[Any, DocumentReader, PlanRequirements, list[Plan]], list[Plan]] | None = None,
 ) -> PlanChoice:
-    """Return the chosen plan for a selection, and costlier alternatives. All alternatives and costs are included only
-    if `explains` is set.
+    """Return the best plan for a query, and some costlier alternatives.
 
-    `usable` gets the other arguments, and narrows the plans to those that the caller can use, best first.
+    With `explains`, the result has all alternatives and their costs. `usable`, if given, reduces the candidate plans to
+    those that the caller can use, best first.
 
     Raises:
-        IndexRequired: it would read the whole collection, although the request does not allow that.
+        IndexRequired: the plan would read the whole collection, although the request does not allow that.
         InvalidQuery: the hint names no index that can answer the request.
     """
     if wanted.filter.has_vector_search:
@@ -167,7 +167,7 @@ class PlanExecution:
             scan, index = self._contention
             rows = race_plans(scan, index, *reading, row_count=self._row_count, skip=skip or RowSkipper())
         elif not self._plan.is_bounded and (columns := self._find_columnar_fallback()) is not None:
-            # Pass no sink, because the fallback needs to count the matching rows.
+            # The fallback decides by counting the yielded rows, so pass no sink, which would take rows unseen.
             rows = run_plan(self._plan, *reading, row_count=self._row_count, skip=skip)
             rows = scan_with_columnar_fallback(rows, columns, b"" if after is None else after.id_key, self._row_count)
         else:
@@ -175,7 +175,7 @@ class PlanExecution:
         return skip.skip_rows(rows) if skip is not None and skip.left else rows
 
     def _find_columnar_fallback(self) -> ColumnarScan | None:
-        """Return the columnar scan that can take over from an unbounded plan if few documents match."""
+        """Return a columnar scan to switch to if this plan's scan of the whole collection finds few matches."""
         if not self._plan.is_primary_scan or not self._plan.needs_predicate or self._plan.reverse:
             return None
         return columnar_scan_for(self._plans, self._query, self._reader, self._context, self._counters)

@@ -97,7 +97,7 @@ class ShardFindReport(NamedTuple):
     epoch: int
     """See `DocumentReader.epoch`."""
     is_long: bool = False
-    """Whether the rows cover all pages of the query, not only the next one."""
+    """Whether the shard has returned its rows for all pages of the query, not only for the next page."""
 
 
 def make_shard_find_work(

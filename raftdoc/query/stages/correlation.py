@@ -34,7 +34,7 @@ class JoinCorrelation(NamedTuple):
     is_alone: bool
     """Whether the pipeline has no other condition, and only projects. Then it needs every match of the equality."""
     variable: str | None
-    """The variable's name, if the `$eq` compares the field with exactly that variable."""
+    """The name of the `let` variable, if the equality is an `$eq` with a bare variable such as `$$id`."""
     rest: RunnablePipeline
     """The pipeline without the equality, for documents that are already known to satisfy it."""
 
@@ -91,7 +91,10 @@ def _remove_condition(
 
 
 def _replace_with_true(spec: Value, condition: Value) -> Value:
-    """Replace a conjunct with an empty `$and`, which the planner ignores. The other conjuncts keep their pointers."""
+    """Return `spec` with `condition` replaced by an empty `$and`, which is always true.
+
+    Removing the condition would shift the JSON pointers that errors report for the other conditions.
+    """
     if spec is condition:
         return {"$and": []}
     if type(spec) is list:

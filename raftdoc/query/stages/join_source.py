@@ -1,12 +1,14 @@
 """Finds the documents that a `$lookup` joins to each document of its input.
 
-An equality join takes its input in batches, and looks up the values of a batch together. The equality is either
-`localField` = `foreignField`, or one between a field and a variable in the first `$match` of the pipeline. There are
-three fallback strategies:
+An equality join takes its input in batches. It looks up the values of a batch together, and puts the matches in a hash
+table. The equality is either `localField` = `foreignField`, or one between a field and a variable in the first `$match`
+of the pipeline. There are three fallback strategies:
+
 - Once the lookups have cost as much as reading the whole collection, it is read into a hash table, if it fits.
 - A batch whose matches do not fit in memory is halved. The matches of a single document are streamed.
-- If an index lets the pipeline read only some of a document's matches, each value is sought separately. If one plan
-  serves all values, their results still form the table of a batch. Otherwise it is planned for each document.
+- If an index lets the pipeline read only some of a value's matches, as with a `$limit`, each value is looked up
+  separately. If one query plan serves all values, the results of a batch still go into one hash table. Otherwise
+  the pipeline is planned again for each input document.
 
 A pipeline that depends on neither the document nor random numbers runs only once.
 """
@@ -55,12 +57,14 @@ TABLE_BYTES_MAX: Final = 32 * MIB
 EVENT_LOOP_VALUES_MAX: Final = 256
 """Planning a lookup of more values takes too long for the event loop."""
 JOINED_PER_PAUSE: Final = 16
-"""The number of input documents between two pauses. Each can have up to DOCUMENTS_PER_PAUSE matches in a table."""
+"""How many input documents are joined between two yields to the event loop. It is low because each of these documents
+can have many matches.
+"""
 RUN_COST_DOCUMENTS: Final = 4
-"""A document that is joined without a hash table counts as this many documents towards the next pause."""
+"""Without a hash table, joining a document is slower, so it counts as this many towards JOINED_PER_PAUSE."""
 VALUES_PER_PAUSE: Final = 256
 _NO_FILTER: Final[list[Value]] = []
-"""A sentinel that replaces a document's join values if they cannot be expressed as a filter."""
+"""Marks an input document whose join values cannot be looked up, because they are not scalars or failed to evaluate."""
 
 
 class JoinSpec(NamedTuple):
@@ -81,17 +85,17 @@ class JoinSpec(NamedTuple):
     correlation: JoinCorrelation | None
     collation: Collation | None
     needs_few_matches: bool
-    """Whether the pipeline has a limit or a second condition, with which an index may skip some matches."""
+    """Whether the pipeline has a limit or a further condition, so it may need only some matches of a join value."""
     is_search: bool
     """Whether the pipeline begins with `$text` or `$geoNear`. These need an index plan, so a hash table cannot help."""
     seek_pipeline: RunnablePipeline | None
-    """The pipeline without the equality, if a single plan may work for all values: see `JoinFinder.prepare_seek`."""
+    """The pipeline without the join's equality, to be planned once for all join values. None if that cannot work."""
 
 
 JoinedDocuments: TypeAlias = tuple[Iterable[tuple[Document, Iterable[Document | None]]], bool]
-"""A few documents, each with its joined documents, and whether a hash table has already accounted for their size.
+"""A list of (input document, its matches), and a flag: True if the matches were already charged to the memory limit.
 
-The joined documents must be consumed before the next document is requested, because that changes the variables.
+Consume the matches of one input document before advancing to the next, because advancing rebinds the `let` variables.
 """
 
 
@@ -169,7 +173,7 @@ def _bind_filters(pipeline: RunnablePipeline | None, context: EvaluationContext)
 
 
 class _PipelineJoin:
-    """Executes a join that has no equality for a hash table to serve."""
+    """Executes a `$lookup` by running its whole pipeline, for joins that cannot use a hash table."""
 
     def __init__(self, join: JoinSpec, context: EvaluationContext) -> None:
         self._join = join
@@ -212,7 +216,9 @@ class _EqualityJoin:
         self._inner = context if join.pipeline is None else context.with_variables({})
         """The context of all runs of the pipeline. Its variables are replaced for each document."""
         self._bound: dict[bool, RunnablePipeline | None] = {}
-        """The compiled pipeline for a table's matches, keyed by whether they are known to satisfy the correlation."""
+        """The compiled pipeline to run on the matches from a hash table. The key is True for the variant that omits the
+        `$expr` equality, and False for the variant that tests it again.
+        """
         self._finder: JoinFinder | None = None
         self._whole: JoinHashTable | None = None
         self._may_read_whole = True
@@ -225,7 +231,8 @@ class _EqualityJoin:
         self._may_seek = join.seek_pipeline is not None
         self._seek: JoinSeek | None = None
         self._unpaused_count = 0
-        # The current batch, as parallel lists. Joined documents are removed from the front, to free memory gradually.
+        # The current batch of input, as parallel lists. Finished documents are removed from the front, to free memory
+        # gradually.
         self._documents: list[Document] = []
         self._variables: list[Mapping[str, Value]] = []
         self._values: list[Sequence[Value]] = []
@@ -263,8 +270,8 @@ class _EqualityJoin:
         """Choose the join strategy. The other collection is not accessed before the first document."""
         join = self._join
         if self._context.budget.joined_reads is not None:
-            # Record an empty read, so that opening the collection does not count as reading all of it. Each batch adds
-            # its own values later.
+            # Record an empty read first, or opening the collection would put all of it in the request's read set. Each
+            # batch adds the values that it looks up.
             record_join_read(join.collection, (), self._context, JoinEquality(self._path, (), join.collation))
         self._finder = None if join.own is not None else get_finder(join.collection, self._context)
         if self._finder is not None:
@@ -325,7 +332,10 @@ class _EqualityJoin:
             self._size = min(4 * self._size, self._size_max)
 
     def _try_add_column(self) -> bool:
-        """Fast path: extract the join values of the batch's next documents together, if each has a single value."""
+        """Fast path: append the join values of the next input documents to `_values`, all in one step.
+
+        Return False, and append nothing, unless each of these documents has a single join value.
+        """
         join, start = self._join, len(self._values)
         column = None
         if join.fields is not None:
@@ -364,14 +374,14 @@ class _EqualityJoin:
         try:
             value = evaluate(correlation.value, {}, self._inner)
         except InvalidQuery:
-            # Defer the error to the pipeline, which raises it only if the other collection has a document.
+            # Don't raise yet. The pipeline evaluates the expression again, and fails only if it has a document to test.
             values = None
         else:
             values = value if correlation.is_list else [None if value is MISSING else value]
         return values if type(values) is list and all(map(is_scalar, values)) else _NO_FILTER
 
     def _record_join_reads(self, start: int) -> Iterator[None]:
-        """Record the reads for the documents from `start` on whose values are known."""
+        """Add the join's lookups for the batch's documents from `start` on to the request's read set."""
         join, listed = self._join, self._values[start:]
         pipeline = join.pipeline
         if join.correlation is not None and not any(values is _NO_FILTER for values in listed):
@@ -404,11 +414,12 @@ class _EqualityJoin:
             meter.set_soft_limit(TABLE_BYTES_MAX)
         documents = scan_collection(context, join.collection) if join.own is None else join.own.run((), context)
         if (yield from table.fill(documents, meter)):
-            # With the whole collection in the table, large batches save nothing, and may read input past a `$limit`.
+            # Large input batches only save lookups, and no more lookups are needed. Use small batches, which read less
+            # input in vain before a `$limit`.
             self._whole, self._size_max = table, DOCUMENTS_PER_PAUSE
 
     def _count_lookup_documents(self) -> int:
-        """Return how many documents at the front of the batch have their values looked up together."""
+        """Return how many of the batch's first documents to join with the next lookup in the other collection."""
         assert self._finder is not None, self._join.pointer
         if self._seek is not None:
             return len([*takewhile(_can_seek, self._values[: self._size])]) or 1
@@ -458,8 +469,8 @@ class _EqualityJoin:
             if self._seek is not None:
                 return self._seek.rest.run(found, context)
             found = sort_by_id(found, self._context) if self._sorts_by_id else found
-            # Skip the `$expr` equality only if the table's matches are exact. Unlike the table, an expression
-            # distinguishes null from missing, and does not look into arrays.
+            # The hash table treats null as missing and matches array elements, but the `$expr` equality does neither.
+            # So test the equality again if nulls or arrays may be involved.
             is_exact = join.correlation is not None and not table.may_have_arrays and None not in values
             if is_exact not in self._bound:
                 pipeline = join.correlation.rest if join.correlation is not None and is_exact else join.pipeline

@@ -89,7 +89,9 @@ class JoinHashTable:
         self._documents: list[Document] = []
         self._positions: dict[Hashable, list[int]] = {}
         self.may_have_arrays = False
-        """Whether a document may be indexed under its array's elements. An `$expr` equality would not match those."""
+        """Whether the joined field of any document may be an array. The table then matches the array's elements, which
+        an `$expr` equality does not.
+        """
 
     def fill(
         self, documents: DocumentStream, meter: StageMemoryMeter, count_max: int | None = None
@@ -175,7 +177,7 @@ class JoinHashTable:
         yield from with_periodic_pauses((document for _, document in sorter.rows()), self._context)
 
     def _iter_positions(self, keys: Sequence[Hashable]) -> Iterator[int | None]:
-        """Yield the document positions for each distinct key, and a None per key so that keys count towards pauses."""
+        """Yield the document positions for each distinct key, and a None per key, so that the caller can pause."""
         seen: set[Hashable] = set()
         for key in keys:
             if key not in seen:

@@ -98,12 +98,12 @@ class JoinEquality(NamedTuple):
 
 
 class JoinSeek(NamedTuple):
-    """A pipeline whose head has one plan for all values of a join: see `JoinFinder.prepare_seek`."""
+    """A join's pipeline, split into its leading query, which is planned once for all join values, and the rest."""
 
     find: Callable[[Iterable[JsonValue]], DocumentStream]
-    """Takes distinct join values, and returns the head's output for each value in turn."""
+    """Runs the leading query for each of some distinct join values, and yields the documents in that order."""
     rest: RunnablePipeline
-    """The stages after the head."""
+    """The stages after the leading query."""
 
 
 class JoinFinder(Protocol):
@@ -138,10 +138,11 @@ class JoinFinder(Protocol):
     def prepare_seek(
         self, pipeline: RunnablePipeline, context: EvaluationContext, path: tuple[str, ...], value: JsonValue
     ) -> JoinSeek | None:
-        """Plan a pipeline's head once, so that it can be run for any ordinary scalar at `path`.
+        """Plan the pipeline's leading query (`$match`, `$sort`, `$skip`, `$limit`) once, for all values of a join.
 
-        `value` is the first such value. The pipeline's leading filters must not depend on the value. Return None if no
-        single plan serves all values, or if the path may lead to an array.
+        The plan finds the documents whose field at `path` equals a given scalar. `value` is the first join value, and
+        the pipeline's own filters must not depend on it. Return None if no single plan serves all values, or if the
+        path may lead to an array.
         """
         ...
 
@@ -313,7 +314,7 @@ class StageMemoryMeter:
             self._held.append(value)
 
     def charge_and_retain_all(self, documents: list[Document], byte_count: int) -> None:
-        """Like `charge_and_retain`, for documents whose size is known."""
+        """Charge `byte_count` to the stage's memory limit, and retain the documents until the query ends."""
         self.charge_bytes(byte_count)
         if self._held is not None:
             self._held += documents

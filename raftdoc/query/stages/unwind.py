@@ -34,7 +34,7 @@ def value_at(document: Document, path: Path) -> Value:
 def with_value(document: Value, path: Path, value: Value) -> Document:
     """Return a document with another value at a path. MISSING removes it. Objects replace other values on the path."""
     if len(path) == 1 and value is not MISSING and type(document) is dict and len(document) > 1:
-        # Fast path for a top-level field. A dict with several fields cannot be a tagged scalar.
+        # Fast path for a top-level field. A dict with one key is excluded: it may be a scalar such as `{"$date": ...}`.
         return {**document, path[0]: value}
     made = dict(document) if is_object(document) else {}
     name = path[0]

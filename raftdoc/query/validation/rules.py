@@ -120,8 +120,8 @@ class CollectionRules:
         spec, validator = options.get("schema"), options.get("validator")
         parsed = parse_filter(validator, limits=SHORT_QUERY_LIMITS) if validator else None
         is_collated = False
-        # Ignore the collation in a time series. It has no id index, and only that index ensures that all replicas have
-        # the same ICU tables.
+        # Ignore the collation in a time series. Replicas are certain to have the same ICU version only if the
+        # collection has a collated id index, which a time series lacks.
         if (
             parsed is not None
             and "collation" in options

@@ -1,9 +1,9 @@
 """A validator: a filter that every document of a collection has to match.
 
-Apply evaluates it, so it may contain only what every replica evaluates identically: no randomness, no time zones, no
-Unicode tables, no platform-dependent rounding, and only the regular expressions that a schema may use. The behavior of
-the operators listed here must not change without a new cluster version. A default collation does apply, because the
-index of the collection's ids ensures that all replicas have the same tables for it.
+Each replica evaluates the validator when it applies a write. So it may contain only what all replicas evaluate
+identically: no randomness, no time zones, no Unicode tables, no platform-dependent rounding, and only the regular
+expressions that a schema may use. The behavior of the operators listed here must not change without a new cluster
+version. The collection's default collation is allowed: its id index pins one ICU version for all replicas.
 """
 
 from __future__ import annotations

@@ -126,7 +126,7 @@ def encode_call(
     later = *asks, is_divided, parent, request.required_collection, is_queued
     optional: tuple[Any, ...] = (request.routes,) if request.routes and kind.has_routes else ()
     if kind.is_write and (request.label or request.on_behalf_of):
-        # Put the label and the user after the routes, because release 0.6.0 ignores any fields from there on.
+        # A node of release 0.6.0 ignores the routes and all later fields, so these two new fields must come last.
         optional = optional[0] if optional else (), request.label, request.on_behalf_of
     arguments = kind.encode_arguments(arguments)
     return _pack((kind.name, database, arguments, (*terms, request.attempt, request.now_ms, *later, *optional)))
@@ -136,8 +136,8 @@ def _encode_snapshot(at: RecentSnapshot | PastTime) -> MsgpackValue:
     if isinstance(at, PastTime):
         return {"past": at.time}
     if not at.time:
-        # An unsharded database has no snapshot time, so send its index. Never send an empty list, which would mean the
-        # current state.
+        # In an unsharded database, a log index identifies the snapshot. If there is none yet, send a placeholder,
+        # because an empty list means "read the current state".
         return [*at] or [(CATALOG_GROUP, 0)]
     return {"recent": (at.layout, at.time, at.is_time_final, [*at], sorted(at.commits), at.is_lasting)}
 

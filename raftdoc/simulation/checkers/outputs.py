@@ -2,7 +2,7 @@
 
 The key of an operation is its collection. There are two kinds:
 
-    out       one request with all its attempts. Its value is a `OutGeneration`
+    out       one request with all its attempts. Its value is an `OutGeneration`
     survey    a read of all documents in a consistent snapshot. Its result has a `GenerationSummary` for each generation
 
 A request with an unknown outcome may take effect at any later time. Each takes effect completely or not at all.

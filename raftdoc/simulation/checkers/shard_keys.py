@@ -1,11 +1,12 @@
-"""Checks that each id of a collection with a shard key is one linearizable document, however a request names it.
+"""Checks that operations on one id are linearizable in a collection whose shard key is `tenant`.
 
-The history key is the id. An operation's value is [tenant, mark], and a tenant of None stands for the id alone:
+Operations are grouped by id. An operation's value is [tenant, mark]. The mark is a number that the operation writes. If
+the tenant is None, the operation's filter has only the id.
 
     keyed-insert   creates the document with one mark, unless it exists; returns whether it did
     keyed-append   adds a mark to the document; returns whether it matched
-    keyed-move     does that too, and gives the document the tenant that follows from the mark
-    keyed-delete   returns whether it matched
+    keyed-move     adds a mark, and sets a new tenant that is computed from the mark
+    keyed-delete   deletes the document; returns whether it matched
     keyed-read     returns [tenant, marks] of every match
 """
 

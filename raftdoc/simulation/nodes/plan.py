@@ -139,7 +139,7 @@ class NodeRunPlan:
     split_counts: tuple[int, ...] = ()
     """The initial shard count of a database that is split, followed by the counts that it cycles through."""
     has_local_unique_index: bool = False
-    """Whether the unique index of the database that is split contains the shard key."""
+    """Whether, in the database that the run splits, the unique index contains the shard key."""
     keyed_client_count: int = 0
     """The number of additional clients of a keyed collection in that database. Its other collections then get keys."""
     search_client_count: int = 0

@@ -40,7 +40,7 @@ def register_validation(target: DatabaseSlice, uncovered: int | None) -> None:
 
 
 def reject_inner_author(target: DatabaseSlice, command: Command) -> Outcome:
-    """Reject an AUTHORED inside another command. `apply_commands` unwraps the outermost one."""
+    """Reject an AUTHORED wrapper that is nested in another command. It is valid only as the outermost command."""
     return Outcome("conflict", data={"detail": "a command has one author"}, time_ms=target.staged.time_ms)
 
 
@@ -61,7 +61,7 @@ def set_changes(target: DatabaseSlice, command: Command) -> Outcome:
 
 
 def extend_hold(target: DatabaseSlice, since_ms: int, until_ms: int) -> None:
-    """Begin or extend a hold, from the next entry on."""
+    """Retain the changes of migrations until `until_ms`, starting with the next log entry, so they can be undone."""
     target.set_hold((target.hold or Hold(since_ms, ())).extend(entry_end_position(target.staged.index), until_ms))
 
 
@@ -74,9 +74,10 @@ def configure_log(
     *,
     is_alone: bool = False,
 ) -> Outcome:
-    """Apply SET_CHANGES, on its own or as a step of another command.
+    """Enable, configure or disable the change log, for a SET_CHANGES command or as a step of another command.
 
-    KEEP turns history off unless `with_history` is true. `is_alone` means that this is the log entry's only command.
+    The action KEEP turns history off unless `with_history` is true. `is_alone` means that the Raft entry has no other
+    command.
     """
     with_old = with_history or with_old
     staged, before = target.staged, target.log

@@ -1,8 +1,8 @@
-"""The hold: it retains the changes of migrations for CHANGES_HOLD_MS, so that they can be undone. No I/O.
+"""Retains the changes that migrations make for CHANGES_HOLD_MS, so that they can be undone. No I/O.
 
-While a group has a hold, it logs the *held* changes with their authors and old documents, even if its change log is
-off, and the sweep of trimmed changes skips them. All other writes are logged and trimmed as the log's settings say.
-The held changes are not part of the log that ordinary readers see, which stays complete above `ChangeLog.first`.
+This retention is called a *hold*, and the retained changes are *held*. A group logs them with their authors and old
+documents even if its change log is off, and does not delete them when it trims the log. All other writes are logged and
+trimmed as the log's settings say. Ordinary readers never see a held change that the log has trimmed.
 """
 
 from __future__ import annotations
@@ -18,9 +18,12 @@ from raftdoc.storage.keyspace import GroupKeys
 
 HOLD_META_NAME: Final = "hold"
 HELD_LABELS: Final = ("migration ", "undo ")
-"""The label prefixes of held writes. An undo is held too, because it reads its own changes to resume."""
+"""Writes whose label has one of these prefixes are retained for `migrate --undo`.
+
+The undo's own writes are included, because an interrupted undo reads them to resume.
+"""
 PERIOD_MS: Final = CHANGES_HOLD_MS // 32
-"""Migrations within this time of each other share one expiry period, which bounds the number of periods."""
+"""The changes of migrations that run within about this time expire together, which keeps `Hold.periods` short."""
 
 
 def is_held_author(author: Sequence[Any] | None) -> bool:
@@ -28,19 +31,24 @@ def is_held_author(author: Sequence[Any] | None) -> bool:
 
 
 def is_held(id_key: bytes, author: Sequence[Any] | None) -> bool:
-    """Return whether a hold retains a change. Changes without a document (drops, ordering markers) always count."""
+    """Return whether a change is retained for undoing migrations.
+
+    That applies to the writes of migrations, and to every change without a document, such as the drop of a collection.
+    """
     return not id_key or is_held_author(author)
 
 
 class Hold(NamedTuple):
     since_ms: int
-    """The log time since which the hold has been in force without a break."""
+    """The log time since which the changes of migrations have been retained without a gap."""
     periods: tuple[tuple[int, int], ...]
-    """For each period, oldest first: the position after which it begins, and the log time at which it expires."""
+    """(change log position, expiry time) pairs, oldest first. The changes of migrations from one position to the next
+    are retained until that time.
+    """
 
     @property
     def first(self) -> int:
-        """Every held change above this position is stored."""
+        """The change log position after which all changes of migrations are still stored."""
         return self.periods[0][0]
 
     @property
@@ -48,7 +56,7 @@ class Hold(NamedTuple):
         return self.periods[-1][1]
 
     def extend(self, position: int, until_ms: int) -> Hold:
-        """Return a copy of the hold that also retains the changes after `position` until `until_ms`."""
+        """Return a copy that also retains the changes of migrations after `position`, until `until_ms`."""
         if self.periods and self.until_ms // PERIOD_MS >= until_ms // PERIOD_MS:
             return self._replace(periods=(*self.periods[:-1], (self.periods[-1][0], max(until_ms, self.until_ms))))
         return self._replace(periods=(*self.periods, (position, until_ms)))
@@ -57,7 +65,7 @@ class Hold(NamedTuple):
         return time_ms >= self.periods[0][1]
 
     def trim(self, time_ms: int) -> Hold | None:
-        """Return the hold without its expired periods, or None if all periods have expired."""
+        """Return a copy without the periods that have expired by `time_ms`, or None if all have."""
         periods = tuple([period for period in self.periods if time_ms < period[1]])
         return self._replace(periods=periods) if periods else None
 

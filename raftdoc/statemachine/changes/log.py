@@ -11,14 +11,14 @@ Each change is one record, written in the same engine batch as the data that it 
                                   and there for an update with operators: its paths,
                                   and with history: the paths or empty, the author, and whether the command is atomic]
 
-With history, each change of a document also has an empty record VERSION | collection id | id key | position. A held
-change (see `hold`) always has the fields of history. Drops and renames have a VERSION under NAME_CHANGES.
+With history, each change of a document also has an empty record VERSION | collection id | id key | position, which
+indexes the changes by document. Drops and renames are indexed under NAME_CHANGES. A change that is retained for undoing
+a migration has the fields of history even if history is off.
 
 The command field is the command's number within the entry. In a cross-shard transaction it is [number, transaction],
-and with an insertion order it is [number, empty, insertion sequence number]. The session of a driver's
-transaction follows as a fourth element, and a `MoveTag` as a fifth.
- For a deletion, the document field holds the JSON of the id, if the id
-is not a string and old documents are not kept.
+and with an insertion order it is [number, empty, insertion sequence number]. The session of a driver's transaction
+follows as a fourth element, and a `MoveTag` as a fifth. For a deletion, the document field holds the JSON of the id, if
+the id is not a string and old documents are not kept.
 
 A position is `log index << 20 | ordinal`. Ordinals start at 1, so `index << 20` precedes all changes of an entry. A
 position is not a revision: a change gets its revision when it is decided, and its position when it becomes visible.
@@ -63,8 +63,10 @@ Feeds use these markers to order the changes of all groups.
 """
 RENAME_COLLECTION: Final = 10
 FOLLOW: Final = 11
-"""A marker: this shard's later changes come after a log index of another shard, which may hand ids over to it.
-`revision` is that index times SHARD_NUMBERS, plus the number of the other shard.
+"""A marker that makes feeds report this shard's later changes only after a given log index of another shard.
+
+It keeps the changes of an id in order when the id passes between the two shards. The marker's `revision` is that index
+times SHARD_NUMBERS, plus the number of the other shard.
 """
 SHARD_NUMBERS: Final = 1 << 8
 OPERATIONS: Final = (
@@ -90,7 +92,7 @@ FOR_DATABASE_FEEDS: Final = 64
 _FEED_FLAGS: Final = FOR_COLLECTION_FEEDS | FOR_DATABASE_FEEDS
 _NAME_OPERATIONS: Final = DROP_COLLECTION, RENAME_COLLECTION
 NAME_CHANGES: Final = 0, b""
-"""The (collection id, id key) under which history indexes all drops and renames. No document has this pair."""
+"""History indexes changes by (collection id, id key). Drops and renames use this pair, which no document has."""
 VERSION_KEYS_PER_STEP: Final = 128
 TRANSACTION_ID_BYTES: Final = 16
 TIME_BYTES: Final = 8
@@ -110,20 +112,23 @@ class DocumentWrite(NamedTuple):
 
 
 class MoveRole(IntEnum):
-    """A change's role in a move. Both shards log the transaction's writes to the document, as if it had not moved."""
+    """The part that a change plays when a transaction moves a document between shards.
+
+    The old and the new shard both log the transaction's writes to the document.
+    """
 
     LEAVES = 0
     REMOVED = 1
     """The deletion from the old shard, which follows the transaction's writes. Feeds do not report it."""
     ARRIVES = 2
-    """A write logged in the new shard. The old document of the first such write was never in that shard."""
+    """A write as the new shard logs it. For the first of them, the old document is the one from the old shard."""
 
 
 class MoveTag(NamedTuple):
     role: int
     shard_key: str
     place: int
-    """A place that belongs to the shard that logged the change. It identifies that shard."""
+    """A shard key hash within the range of the shard that logged the change. It identifies that shard."""
 
 
 class LoggedChange(NamedTuple):
@@ -162,9 +167,11 @@ class LoggedChange(NamedTuple):
     paths: bytes = b""
     """The `Update.paths` of an update, if they are known and old documents are kept."""
     author: Sequence[Any] | None = None
-    """The fields of an `Author`. None without history, and empty for a transaction prepared before history was on."""
+    """The user and label of the write, as the fields of an `Author`. None if history is off, and empty if the
+    transaction was prepared before history was turned on.
+    """
     atomic_command: int | None = None
-    """With history, the command's number within its entry if the command is atomic. Otherwise None."""
+    """The number of the change's command within its Raft entry. None if history is off or the command is not atomic."""
 
     @property
     def byte_count(self) -> int:
@@ -193,7 +200,7 @@ class ChangeWriter(NamedTuple):
     """Adds changes to the log, for the commands of one entry."""
 
     is_on: bool
-    """Whether the change log is enabled. If False, only the changes that a hold retains are logged."""
+    """Whether the change log is enabled. If False, only the changes needed to undo migrations are logged."""
     keeps_old: bool
     keeps_history: bool
     has_hold: bool
@@ -264,7 +271,7 @@ class ChangeWriter(NamedTuple):
         self._append_record(staged, (ALIGN, 0, "", b"", as_of, staged.time_ms, staged.command, None))
 
     def add_predecessor(self, staged: StagedWrites, number: int, index: int) -> None:
-        """Append a FOLLOW marker: the later changes come after entry `index` of the shard with this number."""
+        """Append a marker that orders this shard's later changes after log entry `index` of shard `number`."""
         revision = index * SHARD_NUMBERS + number
         self._append_record(staged, (FOLLOW, 0, "", b"", revision, staged.time_ms, staged.command, None))
 
@@ -316,11 +323,11 @@ class ChangeView:
 
     @property
     def first_history_position(self) -> int:
-        """With history, every change above this position is indexed by its document."""
+        """The position after which history is complete, so that every change can be looked up by its document."""
         return max(self._log.first, self._log.first_history)
 
     def scan(self, after: int) -> Iterator[LoggedChange]:
-        """Yield the changes after a position. Their `transaction` counts are not filled in."""
+        """Yield the changes after a position, without computing the transaction size in their `transaction` field."""
         _, stop = self._keys.kind_range(KeyKind.CHANGE)
         for key, value in self._snapshot.scan(self._keys.change_key(after + 1), stop):
             yield decode_change(parse_change_position(key), value)[0]
@@ -329,7 +336,7 @@ class ChangeView:
         return next(self.scan(position), None)
 
     def read_versions(self, collection_id: int, id_key: bytes, before: int) -> Generator[LoggedChange]:
-        """Yield the history of one document below a position, newest first. `transaction` is not filled in."""
+        """Yield the changes of one document before a position, newest first. Their transaction size is not computed."""
         return self.scan_versions(collection_id, id_key, 0, before, reverse=True)
 
     def scan_versions(
@@ -344,7 +351,10 @@ class ChangeView:
                 yield decode_change(position, self._snapshot.get(keys.change_key(position)) or b"")[0]
 
     def scan_changed_ids(self, collection_id: int, after: int, after_id: bytes) -> Iterator[list[bytes]]:
-        """Yield in batches the id keys above `after_id` of the documents that changed after the position `after`."""
+        """Yield, in batches and in key order, the id keys of the documents that changed after the position `after`.
+
+        The scan resumes after the id key `after_id`.
+        """
         key_of, end = partial(self._keys.version_key, collection_id), entry_end_position(self.applied_index) + 1
         prefix = self._keys.version_prefix(collection_id)
         start = key_of(after_id, end) if after_id else prefix
@@ -481,7 +491,10 @@ def decode_change(position: int, value: bytes) -> tuple[LoggedChange, int]:
 
 
 def delete_trimmed(staged: StagedWrites, trimmed: list[bytes], hold: Hold | None) -> list[bytes]:
-    """Delete the VERSION keys of trimmed changes, and the changes that are not held. Return the keys processed."""
+    """Delete trimmed changes and their entries in the history index. Return the keys processed in this step.
+
+    A change that `hold` retains for undoing a migration loses only its index entry.
+    """
     bytes_left = SCAN_SLICE_BYTES
     for count, key in enumerate(trimmed):
         if bytes_left <= 0:

@@ -1,9 +1,10 @@
 """Finds the contents of documents at a past time, in a change log that keeps history.
 
-A document's first change after that time has its old version. A cross-shard transaction counts at its commit time in
-every group, so all groups include it or none does. With history, a commit is no earlier than any of its PREPAREs, and a
-FINISH is no earlier than its commit (`StagedWrites.advance_time`). So these times never decrease for one document.
-If a shard finishes its part before history is on, its history starts no earlier than that commit.
+The first change of a document after that time contains the version that is wanted. In every group, a cross-shard
+transaction counts at its commit time, so all groups include it or none does. While history is on, log times are
+advanced so that a commit is no earlier than any shard's PREPARE, and no later than any shard's FINISH. The times of one
+document's changes therefore never decrease. If a shard applied a FINISH before history was on, its history starts no
+earlier than that transaction's commit.
 
 Times are operation times. The times of different groups are comparable only to the millisecond, so a read of a sharded
 database must use the last operation time of a millisecond.
@@ -29,7 +30,7 @@ from raftdoc.statemachine.operation_time import operation_time
 from raftdoc.statemachine.shards.service import Distribution
 
 CHANGES_PER_STEP: Final = 32
-"""The changes decoded per step. They take about as long as one step of `ChangeView.scan_changed_ids`."""
+"""How many changes are decoded between two pauses. That takes about as long as one batch of the history index scan."""
 PAGE_DOCUMENTS: Final = 2000
 PAGE_BYTES: Final = MIB
 """The limits of a page. The document that reaches either limit is the page's last."""
@@ -54,7 +55,9 @@ class PastChanges:
     def find_old_documents(
         self, wanted: Mapping[str, WantedCollection], found: OldDocumentCollector
     ) -> Generator[OldDocuments | None]:
-        """Add to `found` the old version of each wanted document that has changed. Finally yield all of `found`.
+        """Add to `found` the version that each wanted document had at the snapshot time, if it has changed since.
+
+        Yield None at each pause, and `found.documents` as the last item.
 
         Raises:
             Compacted: a collection was dropped or renamed since, or too many documents have changed.
@@ -64,8 +67,8 @@ class PastChanges:
             after, id_keys = 0, {*(listed or ())}
             if listed is None:
                 after = self._find_last_position()
-                # Scan the log and the history index in lockstep. Each lists all changed ids, so `zip` can stop with the
-                # shorter scan: the log for a recent time, or the index for a quiet collection or a few busy documents.
+                # The log and the history index each list all changed ids, so scan both in lockstep, and stop when
+                # either ends. The log is shorter for a recent time, and the index if few documents have history.
                 from_index = self._view.scan_changed_ids(collection_id, after, b"")
                 for ids in chain.from_iterable(zip(self._scan_log(collection_id, after), from_index, strict=False)):
                     id_keys.update(ids)
@@ -80,10 +83,13 @@ class PastChanges:
     def read_page(
         self, name: str, wanted: WantedCollection, after_id: bytes, distribution: Distribution, span: HashRange
     ) -> Generator[OldPage | None]:
-        """Yield the next changed documents for a shard of a later layout. Those outside its span count as missing.
+        """Yield a page of the old versions of changed documents, for a shard that a later split has created.
+
+        `span` is that shard's hash range. A version outside it is reported as None. The generator also yields None at
+        each pause.
 
         Raises:
-            Compacted: the collection was dropped or renamed since, or an old document has no place in that layout.
+            Compacted: the collection was dropped or renamed since, or an old document has no valid shard key.
         """
         yield from self._check_names([name])
         batches: Iterable[list[bytes]]
@@ -110,10 +116,10 @@ class PastChanges:
             yield None
 
     def _find_old(self, collection_id: int, id_key: bytes, after: int) -> OldDocument | None:
-        """Return a document's old version, or None if it has not changed since the time.
+        """Return the version that a document had at `self._time`, or None if it has not changed since.
 
-        The changes up to the position `after` must predate the time. This is a binary search over the document's own
-        changes.
+        This is a binary search over the document's changes after the position `after`. The changes up to that position
+        must not be later than `self._time`.
         """
         scan = partial(self._view.scan_versions, collection_id, id_key)
         start, stop, found = after + 1, self._end, None
@@ -132,7 +138,7 @@ class PastChanges:
         return found and OldDocument(None if found.is_arrival else found.old, found.order)
 
     def _find_last_position(self) -> int:
-        """Return the last position that was logged by the time. No change up to it was committed later."""
+        """Return the position of the last change that was logged by `self._time`, and so was also committed by then."""
 
         def precedes_later_change(position: int) -> bool:
             change = self._view.first_after(position)
@@ -175,7 +181,7 @@ def _check_size(document_count: int, byte_count: int) -> None:
 
 def _hash_old_document(distribution: Distribution, id_key: bytes, document: bytes) -> int:
     if (field := distribution.shard_key) is not None and read_shard_value(document, field) is None:
-        # Safety: reject the read. No shard is right for this document, so a query for one element of the array would
-        # miss it.
+        # Safety: reject the read. This old version has no valid shard key, so it belongs to no shard, and a query that
+        # is routed by the shard key would silently miss it.
         raise Compacted(0, 0, f"{field} is the shard key now, but had an array or a regular expression at that time")
     return distribution.hash_of(id_key, document)

@@ -33,7 +33,7 @@ class ChangeLogReads:
         return None if log is None else ChangeView(state.engine.snapshot(), state.keys, log, applied_index)
 
     def held_view(self) -> ChangeView:
-        """Like `change_view`, but only the held changes are guaranteed to be present. Empty without a hold."""
+        """Return a view of the changes that are retained for undoing migrations. Other changes may be missing."""
         state = self._state
         state.check_open()
         applied_index = state.progress.applied_index
@@ -60,7 +60,7 @@ class ChangeLogReads:
         if log is None or not log.keeps_history:
             return None
         if log.first == log.first_history == entry_end_position(state.participation.opened):
-            # This shard has had history since a split opened it. Earlier changes are in the retired groups.
+            # History covers this shard's whole life. Earlier changes are in the shards that it replaced in a split.
             return 0
         group, progress = state.keys.group, state.progress
         with ChangeView(state.engine.snapshot(), state.keys, log, progress.applied_index) as view:

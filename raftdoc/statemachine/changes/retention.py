@@ -38,8 +38,10 @@ CHANGES_META_NAME: Final = "changes"
 DISCARDED_META_NAME: Final = "changes_discarded"
 """The name of the META record with the position up to which the changes recorded for transactions were discarded."""
 EARLY_COMMIT_META_NAME: Final = "early_commit"
-"""The name of the META record with the latest commit time that a shard without history has finished before its own log
-time reached it. The shard's history cannot start earlier: see `changes.past`.
+"""The name of the META record with a lower bound for the start of this shard's history.
+
+While history is off, a shard may apply a cross-shard transaction whose commit time is ahead of the shard's log time.
+The record has the latest of these commit times.
 """
 
 SEGMENT_COUNT: Final = 32
@@ -89,9 +91,9 @@ class ChangeLog(NamedTuple):
     first_history: int = 0
     """The position at which history was turned on, or 0 if it is off. Trimming does not advance it."""
     has_versions: bool = False
-    """Whether history has ever been on, so that trimmed changes may have VERSION keys."""
+    """Whether history has ever been on. If so, trimming a change must also delete its entry in the history index."""
     late: tuple[tuple[int, int], ...] = ()
-    """With history, (commit time, log time) pairs of commits that were logged late: see `times.record_commit`."""
+    """With history: (commit time, log time) pairs for cross-shard commits that this shard logged unusually late."""
 
     @property
     def keeps_history(self) -> bool:
@@ -156,7 +158,7 @@ def trim_expired(log: ChangeLog, time_ms: int, data_bytes: int, bounds: ChangeLo
     byte_count, bytes_max = log.closed_segment_bytes, max(bounds.bytes_max, data_bytes // DATA_SIZE_DIVISOR)
     bytes_max, age_ms_min = (VALIDATION_BYTES_MAX, 0) if log.is_for_validation else (bytes_max, CHANGES_KEEP_MS_MIN)
     if log.first_history:
-        # History is guaranteed for the whole retention time, so the size limit never trims it earlier.
+        # With history, changes are promised for all of `keep_ms`, so the size limit must not trim younger ones.
         age_ms_min = log.keep_ms
     first, count = log.first, 0
     for segment in log.segments:

@@ -1,8 +1,7 @@
-"""Rewinds a draft to an earlier state by undoing the changes since then, from the change log or the undo log.
+"""Rewinds a private, temporary copy of a group's state by undoing changes from the change log or the undo log.
 
 This lets any replica serve a snapshot read, without any node keeping state for the snapshot. The cost grows with the
-number of changes between the snapshot and the draft. Only documents are rewound: indexes and options keep their current
-state.
+number of changes since the snapshot. Only documents are rewound: indexes and options keep their current state.
 """
 
 from __future__ import annotations
@@ -68,7 +67,7 @@ def rewind(target: DatabaseSlice, log: ChangeLog | None, index: Index, wanted: W
 def select_old_documents(
     records: Iterable[UndoRecord], wanted: WantedDocuments, kept: Container[bytes]
 ) -> OldDocuments:
-    """Return the wanted documents as they were before these records, but with the writes of the `kept` transactions.
+    """Return the wanted documents as they were before `records`. Writes of the `kept` transactions are not undone.
 
     Raises:
         Compacted: a wanted collection was dropped or renamed.
@@ -85,8 +84,8 @@ def select_old_documents(
             elif old != REMOVED or name not in created:
                 raise _build_compacted_error(index, f"the collection {name} was dropped or renamed since the snapshot")
             continue
-        # Don't undo the writes of a kept transaction. It held its locks at the snapshot, so no other write precedes
-        # them.
+        # Don't undo the writes of the `kept` transactions. They had locked their documents before the snapshot, so no
+        # write that must be undone can precede theirs.
         if ((keys := wanted[name]) is None or id_key in keys) and transaction_of(record) not in kept:
             found[name, id_key] = OldDocument(old and old[DOCUMENT_HEADER.size :], number)
     return found

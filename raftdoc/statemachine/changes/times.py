@@ -20,14 +20,16 @@ from raftdoc.statemachine.operation_time import (
 FINISH_LAG_MS: Final = 1000
 """A shard normally logs its part of a cross-shard transaction within this time of the commit."""
 LATE_COMMITS_MAX: Final = 16
-"""The most pairs in `ChangeLog.late`. Further pairs are merged, which makes a feed read further past its end time."""
+"""The most late commits that a change log remembers separately. Beyond that, neighbors are merged into one time range,
+so a feed that ends at a given time must read further to find all commits before that time.
+"""
 
 
 def record_commit(log: ChangeLog, commit_ms: int, time_ms: int) -> ChangeLog:
-    """Return `log`, updated so that `find_logged_ms` covers a commit at `commit_ms` that is logged at `time_ms`."""
+    """Return `log`, with a note if this shard logs a cross-shard commit of `commit_ms` unusually late, at `time_ms`."""
     if time_ms <= find_logged_ms(log, commit_ms):
         return log
-    # Add FINISH_LAG_MS as a margin, so that one pair covers all transactions that the same outage has delayed.
+    # The new pair gets FINISH_LAG_MS as a margin, so that it also covers other commits delayed by the same outage.
     retained = [each for each in log.late if each[1] >= operation_time_to_ms(log.first_time)]
     late = [*retained, (commit_ms, time_ms + FINISH_LAG_MS)]
     if len(late) > LATE_COMMITS_MAX:
@@ -37,7 +39,10 @@ def record_commit(log: ChangeLog, commit_ms: int, time_ms: int) -> ChangeLog:
 
 
 def find_logged_ms(log: ChangeLog, commit_ms: int) -> int:
-    """Return a log time by which a shard with history had logged every finished commit up to `commit_ms`."""
+    """Return a log time by which this shard had logged its part of every transaction committed up to `commit_ms`.
+
+    This needs history, and does not cover the transactions that the shard has not finished yet.
+    """
     return max([commit_ms + FINISH_LAG_MS, *[logged_ms for first_ms, logged_ms in log.late if first_ms <= commit_ms]])
 
 
@@ -64,7 +69,8 @@ class ChangeTimeline(NamedTuple):
         `skew_ms` earlier. Raises the same errors as `index_at_time`.
         """
         if time == self.now:
-            # The log time can rise within an entry (`StagedWrites.advance_time`), which is found by its first change.
+            # Entries are searched by the time of their first change. The log time can rise within an entry, so `now`
+            # may be later than that. Use the time of the last entry's first change instead.
             time = self._next_change_time(self.view.applied_index - 1) or time
         earliest = first_operation_time_at(max(0, operation_time_to_ms(time) - skew_ms))
         return self._last_index_before(time if self._is_own_entry_time(time) else earliest)

@@ -105,12 +105,15 @@ class UndoLog:
         return self._collection_records[bisect_right(self._collection_records, index, key=_INDEX) :]
 
     def count_bytes_after(self, index: Index) -> int:
-        """Return the size of the batches that have the records after `index`."""
+        """Return the size in bytes of the records after `index`, rounded up to whole batches."""
         count = bisect_right(self._batches, index, key=_INDEX)
         return self.byte_count - (self._batches[count - 1].end_offset - self._start_offset if count else 0)
 
     def find_prepared(self, index: Index, prepared_now: Iterable[bytes]) -> set[bytes]:
-        """Return the transactions that were in the prepared state at `index`. Not for the primary shard."""
+        """Return the transactions that were prepared but unfinished at `index`.
+
+        Do not call this in the primary shard, whose records track committed transactions instead of prepared ones.
+        """
         if (position := bisect_right(self._batches, index, key=_INDEX)) == len(self._batches):
             return set(prepared_now)
         batch = self._batches[position]
@@ -119,7 +122,7 @@ class UndoLog:
 
 
 def find_open_transactions(records: Sequence[UndoRecord], open_after: Iterable[bytes]) -> set[bytes]:
-    """Return the transactions that were open before `records`, given the transactions that are open after them."""
+    """Return the cross-shard transactions that were in progress before `records`, given the ones after them."""
     found = set(open_after)
     for _, collection, id, old, _, _ in reversed(records):
         if collection == TRANSACTIONS:

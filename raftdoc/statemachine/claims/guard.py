@@ -1,8 +1,7 @@
-"""Ensures that no command gives a document a unique index key without a permit.
+"""Ensures that a command gives a document a key of a cross-shard unique index only if the key was reserved for it.
 
-`shards.handlers.restrict_to_served` runs every command that writes documents through `run_with_claim_ledger`, if it
-`needs_claim_ledger`. `indexes.maintenance` and `indexes.batches` then record in the ledger each key that they store or
-remove.
+Such commands run inside `run_with_claim_ledger`. The index code notes each key that it stores or removes in a ledger,
+which is then checked against the reservations (*permits*) that the command carries.
 """
 
 from __future__ import annotations

@@ -34,9 +34,10 @@ def estimate_keys_effort(body: bytes) -> int:
 
 
 def fresh_key_maker(index: CollectionIndex) -> KeyMaker:
-    """Return a key maker that shares no state with apply, for work that only some replicas do.
+    """Return an object that computes index keys without sharing state with apply, for work that not all replicas do.
 
-    Safety: a partial filter keeps internal evaluation counters, and those affect the result of apply.
+    Safety: the filter of a partial index counts its evaluations, and the counts affect the result of apply. Sharing the
+    filter would let the replicas diverge.
     """
     return index.maker if index.definition.partial is None else index.definition.create_key_maker()
 

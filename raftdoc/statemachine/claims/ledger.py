@@ -16,10 +16,13 @@ from raftdoc.statemachine.refusal import RetryableConflict
 from raftdoc.statemachine.staging import StagedWrites
 
 UNCLAIMED: Final = "unclaimed"
-"""The outcome code for a command that lacks permits. The outcome is not final. Its data has the fields `needs`, a list
-of [table, is shared, step, holdings], and `is_over`, which says whether the ticket has ended. If a collection has a
-shard key, `owner_hashes` maps its name to the `ClaimUpdate.owner_hash` of this shard. `local_keys` lists [claim key,
-place, value key] for the keys of local indexes.
+"""The outcome code for a command that must first reserve unique keys. The sender reserves them and resends it.
+
+The outcome's data has these fields:
+- `needs`: the keys to reserve, as [[claim table, is shared, number of the write, (key, document) pairs]].
+- `is_over`: whether the command's earlier reservations have expired or were revoked.
+- `owner_hashes`: for each collection with a shard key, a hash that identifies this shard.
+- `local_keys`: [[claim key, shard key hash, index key]], for unique indexes that contain the shard key.
 """
 KEY_CHANGES: Final = "key_changes"
 """The field of a PREPARE's vote or rejection that lists how its writes change unique keys: [[step, `KeyChange`,
@@ -97,9 +100,11 @@ class ClaimLedger:
         """The documents in this shard whose keys conflicted with a write."""
         self.owner_hashes: dict[str, int] = {}
         self.local_checks: dict[tuple[int, int], Callable[[bytes, Many[bytes]], int | None]] = {}
-        """`local.check_new_keys` for each local index, by collection id and table id."""
+        """For each unique index that contains the shard key, by (collection id, claim table id): the function that
+        checks a document's new keys.
+        """
         self._local_keys: dict[bytes, tuple[int, bytes]] = {}
-        """For each key that a document gets in another shard's local index: the place and the value key."""
+        """The (shard key hash, index key) of each unique key that a moving document needs in its new shard."""
 
     def begin_step(self) -> None:
         if self._counts_steps:

@@ -1,4 +1,4 @@
-"""Checks a unique index that contains the shard key. Such an index is *local*, and stores no claims.
+"""Checks a unique index that contains the shard key. Such an index is *local*: it needs no cross-shard reservations.
 
 Documents with equal keys have the same value of the shard key, so one shard has them all, and its index finds the
 duplicates among stored documents. Two more rules cover the documents that are not stored yet:
@@ -6,13 +6,13 @@ duplicates among stored documents. Two more rules cover the documents that are n
 1. A write waits while a prepared transaction is about to give its key to another document.
 2. A document arrives from another shard only if its keys are free. Otherwise the move is aborted, and starts again.
 
-These rules keep the index unique. But a move is evaluated in the old shard, which must report a duplicate key error
-itself. So a write that gives a document a key that belongs to another shard still needs a permit. The proposer sends
-its TAKE_CLAIMS to that shard, which looks the key up in its index and stores nothing. Such a permit reserves nothing,
-and lasts one attempt.
+These rules keep the index unique. But a write that moves a document is evaluated in the old shard, which must report a
+duplicate key error itself. So the sender first asks the new shard whether the key is free (TAKE_CLAIMS), and attaches
+the result to the command. The new shard only looks the key up and reserves nothing, so the result is valid for one
+attempt.
 
-Each shard starts to use these rules when it reaches cluster version 7, whatever the others do, because it has never
-depended on the claims for another shard's values. Nothing may read the claims that are left over.
+Each shard starts to use these rules when it reaches cluster version 7. It need not wait for the others, because they
+cannot store keys with its shard key values. Reservations left over from earlier versions must not be read.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from raftdoc.statemachine.transactions.locks import lock_of
 
 
 def list_local_indexes(staged: StagedWrites, collection: Collection) -> list[CollectionIndex]:
-    """Return the indexes that this shard checks without claims."""
+    """Return the unique indexes that contain the shard key, which this shard can check without the other shards."""
     if staged.progress.feature_level < Feature.LOCAL_UNIQUE_KEYS:
         return []
     return [index for index in collection.indexes if index.claims is not None and collection.is_index_local(index)]
@@ -42,10 +42,13 @@ def list_local_indexes(staged: StagedWrites, collection: Collection) -> list[Col
 def check_new_keys(
     target: DatabaseSlice, name: str, index: CollectionIndex, id_key: bytes, value_keys: Many[bytes], *, waits: bool
 ) -> int | None:
-    """Check a document's new keys in a local index. Return their place if it is in another shard, or else None.
+    """Check a document's new keys in a unique index that contains the shard key.
+
+    If the document is moving to another shard, return its new shard key hash, because that shard must check the keys.
+    Otherwise return None.
 
     Raises:
-        RetryableConflict: the command `waits`, and a prepared transaction gives one of the keys to another document.
+        RetryableConflict: `waits` is set, and a prepared transaction gives one of the keys to another document.
     """
     staged, place = target.staged, target.strays.get((name, id_key)) if target.strays else None
     if place is not None and target.service is not None and not target.service.serves_place(place):
@@ -58,7 +61,7 @@ def check_new_keys(
 
 
 def can_keys_arrive(target: DatabaseSlice, transaction: bytes, name: str, bodies: Iterable[bytes]) -> bool:
-    """Return whether a transaction can add documents to a collection without a duplicate in a local index."""
+    """Return whether documents can move into this shard without violating a unique index that has the shard key."""
     staged, collection, bodies = target.staged, target.collection(name), [*bodies]
     for index in () if collection is None else list_local_indexes(staged, collection):
         keys = [value_key for body in bodies for value_key in _compute_keys(staged, index, body)]
@@ -66,8 +69,8 @@ def can_keys_arrive(target: DatabaseSlice, transaction: bytes, name: str, bodies
         if len({*keys}) < len(keys) or not all(each.isdisjoint(keys) for each in prepared):
             return False
         for holder in filter(None, [find_stored_holder(staged, index, value_key) for value_key in keys]):
-            # A stored holder is no duplicate if this transaction rewrites it: any keys that it keeps were checked
-            # above.
+            # A stored document with one of the keys is no conflict if this transaction rewrites it. The keys of its new
+            # version were already checked above, as part of `prepared`.
             lock = lock_of(staged, (name, holder))
             if lock is None or not lock.revision or transaction not in lock.holders:
                 return False

@@ -88,7 +88,10 @@ class ClaimsView(NamedTuple):
         return self._read_claim(collection, *found)
 
     def get_claim(self, name: str, index_name: str, value_key: bytes) -> ValueClaim | None:
-        """Return the claim for a key of a unique index, or None if the index is local, or not ready here."""
+        """Return the record of which documents may have a key of a unique index.
+
+        Return None if the index is not ready here, or contains the shard key and so needs no such records.
+        """
         collection = self.collections.get(name)
         index = None if collection is None else collection.find_index(index_name)
         if collection is None or index is None or index.claims is None or index.definition.state != "ready":

@@ -40,7 +40,8 @@ def set_user(
     """Create or change a user. None leaves a field unchanged.
 
     `must_exist` forbids creating a user, and `must_be_new` forbids changing one. If `epoch` is given, the command
-    applies only if the user's password is still the one set in that epoch. For `database`, see `UserRecord`.
+    applies only if the user's password is still the one set in that epoch. `database` is the database in which a
+    MongoDB driver created the user.
 
     Outcome: ok with created, data = number of the change; user_not_found; role_not_found with data = the role;
     precondition_failed; login_required; last_administrator; limit_reached.

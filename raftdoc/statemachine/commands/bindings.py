@@ -17,34 +17,43 @@ Places: TypeAlias = Mapping[bytes, int | None]
 
 
 class Permit(NamedTuple):
-    """A binding in the form that a command carries. Below cluster version 7, only the place is encoded."""
+    """The copy of an id's `Binding` that a command carries, which allows a shard to create the id's document.
+
+    Below cluster version 7, only `place` is encoded.
+    """
 
     place: int
     ballot: int = 0
     home: int = 0
     seen: int = 0
-    """`Binding.seen` for a write that names only the id, without the shard key. Otherwise 0."""
+    """For a write that names only the id, the revision at which its binding was read. 0 if it names the shard key."""
     target: int | None = None
-    """The place to which the document may move."""
+    """A shard key hash that identifies the shard to which the document may move."""
 
 
 class Binding(NamedTuple):
-    """Records which shard has the document with a given id, if such a document exists."""
+    """Records which shard has the document with a given id, if such a document exists.
+
+    It is stored in the id's *home*: the shard that the id hashes to.
+    """
 
     place: int
-    """Identifies the shard. The document's shard key may hash to any place of that shard."""
+    """A shard key hash that identifies the shard. The document's own hash may be any other in that shard's range."""
     ballot: int = 0
-    """The home shard's revision when it last granted the binding."""
+    """The binding's version: the revision of the shard that stores the binding, when it last issued or renewed it."""
     target: int | None = None
-    """The place that the document is moving to, or has just moved to."""
+    """A shard key hash that identifies the shard to which the document is moving, or has just moved."""
     formers: Sequence[Sequence[int]] = ()
-    """The id's earlier places in other shards, each with the log time at which that shard released the id."""
+    """The shards that the id was bound to earlier, each as (shard key hash, log time when it gave up the id)."""
     vacant_ms: int = 0
-    """The log time at which the shard confirmed that there is no document, or 0 if the binding was granted since."""
+    """The log time at which the document was confirmed to be absent. 0 if the binding has been renewed since."""
     home: int = 0
-    """Not stored: the group that reports the binding. 0 below cluster version 7."""
+    """The shard that stores the binding, or 0 below cluster version 7. Set only in responses."""
     seen: int = 0
-    """Not stored: the home's revision when it reported the binding. Above `ballot`, and at most any later ballot."""
+    """The revision of `home` when it read the binding. Set only in responses.
+
+    It is greater than `ballot`, and no greater than the ballot of any later version of the binding.
+    """
 
     def to_permit(self, *, is_by_id: bool = False) -> Permit | int:
         return (
@@ -64,7 +73,7 @@ class ShardPosition(NamedTuple):
     """A point in the history of a shard."""
 
     number: int
-    """The position of the shard in its layout."""
+    """The shard's index in the list of the database's shards."""
     log_index: int
     revision: int
     """An upper bound on the revisions of the shard's writes up to this point."""
@@ -76,7 +85,10 @@ class Route(NamedTuple):
     collection: str
     shard_key: str
     bindings: Mapping[bytes, Any]
-    """The encoded `Permit` of each id, or None if it is unbound. Valid only for `collection_id` and one layout."""
+    """The encoded `Permit` of each id key, or None for an id that is not bound to a shard.
+
+    The permits become invalid if the collection is recreated or the database is split.
+    """
     collection_id: int = 0
     """0 if no home was asked."""
     place: int | None = None
@@ -90,7 +102,10 @@ def wrap_with_routes(command: bytes, routes: Sequence[Route]) -> bytes:
 
 
 def bind(collection: str, shard_key: str, places: Places) -> bytes:
-    """Bind each unbound id to its place, and renew existing bindings unless a different place is wanted.
+    """Record which shard is to store each id. `places` maps each id key to a shard key hash, which selects the shard.
+
+    An existing binding is never redirected. It is renewed, unless `places` has a different hash or the document is
+    moving.
 
     Outcome: ok, data = [collection id, [the binding of each id, or nil]]; moved; locked.
     """
@@ -100,7 +115,10 @@ def bind(collection: str, shard_key: str, places: Places) -> bytes:
 def revoke_ids(
     route: Route, floors: Mapping[int, int], id_keys: Sequence[bytes] = (), follows: Sequence[ShardPosition] = ()
 ) -> bytes:
-    """Make a shard reject permits below each home's ballot in `floors`, and order later writes after `follows`.
+    """Make a shard reject the commands that carry outdated bindings, and report which of `id_keys` it stores.
+
+    `floors` maps each shard that issues bindings to the lowest binding version (ballot) that stays valid. The shard's
+    later writes are ordered after `follows`, which are positions in the logs of other shards.
 
     Outcome: ok, data = `RevocationResult`; moved; locked (a prepared transaction decides whether a document exists).
     """
@@ -118,14 +136,19 @@ class RevocationResult(NamedTuple):
 
 
 def rebind(route: Route, changes: Sequence[tuple[bytes, int, Binding | None]], horizon_ms: int = 0) -> bytes:
-    """Replace or remove each binding that still has the expected ballot, and raise the home's idempotency horizon.
+    """Replace or remove id bindings by compare-and-set. Each change is (id key, expected version, binding or None).
 
-    Outcome: as for `bind`, with nil for a binding that was removed or had another ballot.
+    The shard also starts to treat unknown idempotency keys from before `horizon_ms` as possibly used and evicted.
+
+    Outcome: as for `bind`, with nil for a binding that was removed or had another version.
     """
     return encode(Op.REBIND, None, route, changes, horizon_ms, needs=Feature.FREE_IDS)
 
 
 def wrap_with_move(command: bytes, transaction: bytes) -> bytes:
-    """Let a command move documents to other shards. Outcome: that of the inner command; departing."""
+    """Wrap a command so that it may move documents to other shards, as the cross-shard transaction `transaction`.
+
+    Outcome: that of the inner command; departing (the move is prepared, and the sender must commit it).
+    """
     encoded: bytes = msgpack.packb((Op.MOVE.number, Feature.FREE_IDS, request_of(command), transaction, command))
     return encoded

@@ -42,7 +42,7 @@ class ClaimUpdate(NamedTuple):
     owner_hash: int | None = None
     """In a collection with a shard key, a hash in the owner's shard."""
     value_key: bytes | None = None
-    """For a local index, the value key. The shard only looks it up, and stores no claim: see `claims.local`."""
+    """Set if the unique index contains the shard key: the index key to look up. The shard then reserves nothing."""
 
 
 class ListedClaim(NamedTuple):

@@ -53,11 +53,12 @@ def set_changes(
     - STOP disables and deletes the log.
     - BORROW registers a split as a reader. If the log was disabled, it is disabled again when the
       split ends, unless another reader has registered.
-    - FOLLOW_NEW is FOLLOW for a database that is not open yet, so no write can share its entry.
-    - HOLD begins or extends a hold of history: see `changes.retention`. Its outcome has no data.
+    - FOLLOW_NEW is FOLLOW for a database that is not open yet, so its Raft entry cannot also contain a write.
+    - HOLD begins or extends the retention of migrations' changes, so they can be undone. Its outcome has no data.
 
-    Outcome: ok, created if the log was off, data = {"first", "first_old"} of `changes.log.ChangeView`, or nil if the
-    log is off; conflict: history needs the old documents.
+    Outcome: ok, created if the log was off; conflict if history is on and `old` is False. The data is nil if the log is
+    off. Otherwise "first" is the position after which the log is complete, and "first_old" the position after which it
+    has old documents.
     """
     needs = SERVED_VERSION_MIN if history is None and action != ChangesAction.HOLD else Feature.HISTORY
     return encode(Op.SET_CHANGES, idempotency, int(action), old, keep_ms, *optional_field(history), needs=needs)

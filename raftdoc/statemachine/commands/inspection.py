@@ -81,7 +81,7 @@ def unwrap_guard(command: bytes) -> bytes:
 
 
 def unwrap_author(command: bytes) -> bytes:
-    """Return the command inside an AUTHORED, or else the command itself."""
+    """Return a command without the AUTHORED wrapper that names its author, if it has one."""
     inner: bytes = decode(command).inner if command[OP_OFFSET] == Op.AUTHORED else command
     return inner
 

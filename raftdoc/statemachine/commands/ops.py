@@ -202,9 +202,10 @@ class Op(IntEnum):
     PREPARE = OpSpec(
         10, f"{_TRANSACTION_FIELDS} transaction numbers", _TRANSACTION_TRAITS, documents=_documents_in_writes
     )
-    """`numbers` is [[position of each check], [position of each write]] in the whole request. In a group commit,
-    [member of each write] follows. A PREPARE with an `answer` instead adds documents that arrive from other shards: see
-    `transactions.moves`.
+    """`numbers` is [[position of each check], [position of each write]] in the whole request. If several transactions
+    are committed as a group, a third list says to which of them each write belongs.
+
+    A PREPARE that has an `answer` is a further step of a move: it locks the documents that arrive from other shards.
     """
     DECIDE = OpSpec(
         11,
@@ -212,9 +213,10 @@ class Op(IntEnum):
         _TRANSACTION_TRAITS | OpTrait.ENDS_TRANSACTION,
         documents=_documents_in_writes,
     )
-    """`results` has the result of each write of the request, or nil for a write of the primary shard. If all groups
-    have accepted, `refusal` is nil or, with history, the log time of the latest vote. The two share an element, because
-    the array cannot grow: see `command_from_array`.
+    """`results` has the result of each write of the request, or nil for a write of the primary shard.
+
+    If all shards have voted to commit, `refusal` is nil or, with history, the log time of the latest vote. The time
+    reuses that field because one more element would lengthen the msgpack array header, and shift the fixed offsets.
     """
     DECIDE_GROUP = OpSpec(
         24,
@@ -232,7 +234,7 @@ class Op(IntEnum):
     ROUTED = OpSpec(25, "routes inner", OpTrait.WRITES)
     """`routes` is [`bindings.Route`], and `inner` is an encoded command: see `shards.bindings`."""
     MOVE = OpSpec(26, "transaction inner", OpTrait.WRITES)
-    """`inner` is an encoded command. If it moves a document, it is prepared, not applied: see `transactions.moves`."""
+    """`inner` is an encoded command. If it moves a document to another shard, it runs as a two-phase commit."""
     AUTHORED = OpSpec(27, "author inner", OpTrait.WRITES)
     """`author` is an `authors.Author`, and `inner` is an encoded command. No other op wraps this one."""
     FOLLOWING = OpSpec(23, "previous_key previous_count mode inner", OpTrait.WRITES)
@@ -251,7 +253,7 @@ class Op(IntEnum):
     BUILD_INDEX = OpSpec(
         37, "collection collection_id index_id start stop entries", OpTrait.OWN_ENTRY, defaults=(None,)
     )
-    """`entries` is an `indexes.long_steps.StepEntries`."""
+    """`entries` has the index entries that the leader has computed for this step, as a `StepEntries`."""
     EXPIRE = OpSpec(38, "collection collection_id index_id documents_max first_entry clock_ms", defaults=(b"", None))
     """`clock_ms` is the leader's wall clock."""
     SET_COLLECTION = OpSpec(39, "collection changes", _SCHEMA_CHANGE_TRAITS, collections=_single_collection)
@@ -336,9 +338,11 @@ class Op(IntEnum):
     BIND = OpSpec(109, "collection shard_key places", OpTrait.CLAIMS)
     """`places` is {id key: place or nil}."""
     REVOKE_IDS = OpSpec(111, "route floors id_keys follows", OpTrait.CLAIMS)
-    """`floors` is [[home, ballot]], and `follows` is [`bindings.ShardPosition`]."""
+    """`floors` is [[shard that issues bindings, lowest valid binding version]]. `follows` lists the log positions of
+    other shards after which this shard's later writes are ordered.
+    """
     REBIND = OpSpec(114, "route changes horizon_ms", OpTrait.CLAIMS)
-    """`changes` is [[id key, expected ballot, `bindings.Binding` or nil]]."""
+    """`changes` is [[id key, expected version of the binding, new `Binding` or nil to remove it]]."""
     FAIL_INDEX = OpSpec(108, "collection collection_id table_id failure", OpTrait.DEFINES)
 
     INITIALISE = OpSpec(64, "cluster_id cursor_key", OpTrait.CATALOG, secret="cursor_key")
@@ -433,7 +437,7 @@ WRAPPING_OPS: Final = frozenset(
 )
 """Ops that wrap an encoded command in their `inner` field, and repeat that command's `request` field."""
 ATTRIBUTED_OPS: Final = WRITING_OPS | SCHEMA_CHANGE_OPS | {Op.FENCED.number}
-"""The ops that a group with history accepts only inside AUTHORED."""
+"""The ops that must be wrapped in AUTHORED, which names their author, if the group keeps history."""
 OWN_ENTRY_OPS: Final = _ops_with(OpTrait.OWN_ENTRY)
 
 _COMMAND_CLASSES: Final[Mapping[int, Any]] = {
