@@ -2,9 +2,9 @@
 
     {"issuer": "https://login.example.com", "audience": "board", "roles": ["member"]}
 
-The users of an issuer are not stored. They are called `ISSUER:SUBJECT`, or `ISSUER:TENANT:SUBJECT` if their tenant is
-admitted by `TENANT_PLACEHOLDER`. Neither a local user nor an issuer can have a colon in its name, so two different
-users never have the same name.
+The users of an issuer are not stored. A user is named `ISSUER:SUBJECT`. If the issuer's URL contains `{tenantid}`, it
+accepts the tokens of many tenants, and the name is `ISSUER:TENANT:SUBJECT`. Neither a local user nor an issuer can have
+a colon in its name, so two different users never have the same name.
 
 The issuer `anonymous` has no provider. Its roles are those of *visitors*: requests without a credential.
 """
@@ -92,7 +92,7 @@ class Issuer(NamedTuple):
         )
 
     def to_fields(self) -> tuple[Any, ...]:
-        """Return the fields to store: only the fields of cluster version 5 if all newer fields have their defaults."""
+        """Return the fields to store, in the shorter format of cluster version 5 if no newer field is set."""
         older = self[:VERSION_5_FIELD_COUNT]
         return older if Issuer(*older) == self else self
 
@@ -107,17 +107,18 @@ class Issuer(NamedTuple):
     def may_sign_for(self, key: PublicKey, url: str, tenant: object) -> bool:
         """Return whether a key may sign a token whose `iss` claim is `url` and whose `tid` claim is `tenant`.
 
-        Entra ID has one key set for all tenants, and a key's `issuer` field limits the key to some tenants. A key that
-        discovery has found for this issuer's first URL is valid for its other URLs too, because they share their keys.
+        Microsoft Entra ID publishes one key set for all tenants, and limits a key to some of them with the key's
+        `issuer` field. That field must match the token, with one exception: an issuer with several URLs fetches its
+        keys by OpenID discovery from the first URL only, so a key that names the first URL is valid for all of them.
         """
         scope = orjson.loads(key.jwk).get("issuer")
         is_shared = scope == self.url and self.uses_discovery and not self.keys_url
         return scope is None or is_shared or _matches_url(scope, url, tenant)
 
     def is_banned(self, subject: str) -> bool:
-        """Return whether a user is banned. `subject` is the user's name without the issuer.
+        """Return whether a user is banned. `subject` is `SUBJECT`, or `TENANT:SUBJECT` for a multi-tenant issuer.
 
-        A ban that names no tenant applies in all tenants.
+        A ban on a bare `SUBJECT` applies to that subject in every tenant.
         """
         banned, has_tenants = self.banned or (), any(TENANT_PLACEHOLDER in url for url in self.urls)
         names = (subject, subject.partition(":")[2]) if has_tenants else (subject,)

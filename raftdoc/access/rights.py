@@ -122,7 +122,7 @@ class Rights:
         self.passed: set[tuple[str, str, str]] = set()
         """Cache of the (operation, database, collection) triples that have passed the check against these rights."""
         self.row_filters: dict[tuple[str, str], Any] = {}
-        """Cache of `auth.permissions.row_filter_of`, by database and collection."""
+        """Cache of the parsed filters that select the documents that the user may read, by database and collection."""
 
     def is_same_as(self, other: Rights) -> bool:
         """Return whether both belong to the same user and have identical grants, claims and results of lookups."""

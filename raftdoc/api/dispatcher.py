@@ -439,7 +439,8 @@ class Dispatcher:
         if admitted is not None and admitted[0] == call.fields.get(b"authorization"):
             caller = admitted[1]
             if self._authenticator.is_still_valid(caller, call.started_ns):
-                # Set the caller first, so that the audit log names a denied caller.
+                # Store the caller in the request before the check, so that the audit log can name it if access is
+                # denied.
                 call.request = call.request._replace(caller=caller)
                 check_rights(caller, call.route, call.parameters)
                 return self._accept_request(call)
@@ -548,7 +549,8 @@ class Dispatcher:
         if is_unwanted and call.message.header.codings:
             return self._accept_request_after(call, route, partial(wait_for_body_start, call, self._now_ns))
         if route.has_database and waits_for_continue(call):
-            # Only check that the database exists, and discard the bound request: the handler binds it later.
+            # Reject a missing database before the client sends its body. `bind_to_database` is called only because it
+            # raises NotFound; its result is not used.
             database = validate_database_name(call.parameters[0])
             return self._accept_request_after(
                 call, route, partial(self._database.bind_to_database, call.request, database)
@@ -656,7 +658,8 @@ class Dispatcher:
         If the client is waiting for 100 Continue, or its body is large or malformed, respond immediately and close the
         connection.
         """
-        # If the header was rejected, `call.fields` is empty and cannot show an Expect, so don't wait for the body.
+        # `call.fields` is empty if the header was rejected. We then cannot tell whether the client is waiting for 100
+        # Continue, so don't wait for its body.
         length = call.message.header.length if call.fields else None
         if length is not None and length <= self._body_bytes_max and b"expect" not in call.fields:
             with contextlib.suppress(RaftdocError):

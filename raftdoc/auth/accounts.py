@@ -94,7 +94,7 @@ class UserChange(NamedTuple):
     grants: tuple[Grant, ...] | None = None
     quota: QuotaChange | None = None
     database: str = ""
-    """See `UserRecord.database`. An empty string leaves the user's stored database unchanged."""
+    """The database in which a MongoDB driver creates the user. An empty string leaves the stored value unchanged."""
 
 
 class Accounts:

@@ -106,11 +106,13 @@ def _parse_row_filter(request: Request, database: str, collection: str) -> Filte
     filter_ = grant_filter_of(request, Verb.READ, database, collection)
     if filter_ is None:
         return None
-    # Don't cache the filter for file chunks: it lists the files of one request, so it can be long and is rarely reused.
+    # Bypass the cache for a collection of file chunks. Its filter lists the ids of the files that this one request may
+    # access, so it can be long and is rarely reused.
     if follows_files(request, Verb.READ, database, collection):
         return parse_filter(filter_)
     parsed, shaped = parse_grant_filter(encode_json(filter_)), try_parse_by_shape(filter_)
-    # Prefer the shaped filter, with which a query finds its cached plan without inspecting the conditions.
+    # Prefer a `ShapedFilter`, which separates the filter's structure from its values, so that a query can look up its
+    # cached plan cheaply.
     return shaped if type(shaped) is ShapedFilter else parsed
 
 
@@ -131,13 +133,13 @@ def restrict_to_writable(
     is_delete: bool,
     is_upsert: bool,
 ) -> JsonValue:
-    """Restrict the filter of an update or a delete to the documents that the caller may change in that way.
+    """Restrict the filter of an update or a delete to the documents that the caller may update or delete.
 
-    A filter that names an id also selects a document that the caller may only read, so that the write fails with a
-    denial instead of matching nothing.
+    If the filter names an id, it still selects a document that the caller may read but not change. The write then fails
+    with "access denied" instead of silently matching nothing.
 
-    `reveals` means that the response includes the document, so the caller also needs the right to read it. That right
-    is also needed if the filter tests more than the id, because the caller could infer content from what matches.
+    The caller also needs the right to read the document in two cases: if the response includes the document
+    (`reveals`), or if the filter tests more than the id, because a match then discloses content.
 
     Raises:
         AccessDenied: the caller lacks a right.
@@ -217,8 +219,8 @@ def restrict_to_readable(request: Request, database: str, collection: str, chang
         # The write guards already hide the chunks of the files that the caller may not read.
         granted = request.caller.rights.get_granted_permit(Verb.READ, database, collection)
         readable = {} if isinstance(granted, AllDocuments) else granted
-    # Safety: a COLLATED_UPDATE is restricted even if its conditions already include the row filter, because those
-    # conditions are evaluated under the collation and may match hidden documents.
+    # The row filter normally need not be added if `guard` already includes it. Safety: always add it to a
+    # COLLATED_UPDATE, whose conditions compare strings under a collation and so may match hidden documents.
     if kind != ChangeKind.COLLATED_UPDATE and includes_grant_filter(guard, readable):
         return change
     # The double negation matches the same documents, but does not bind an element to the positional `$`.
@@ -227,9 +229,10 @@ def restrict_to_readable(request: Request, database: str, collection: str, chang
 
 
 def add_write_guards(request: Request, database: str, command: bytes) -> bytes:
-    """Return the command with guards that enforce the caller's write filters and document size limit.
+    """Return the command with guards: conditions that are checked when its writes are applied.
 
-    If the command stores the request's `$$NOW`, a guard also carries that time, for validators to use.
+    The guards enforce the caller's write filters and document size limit. If the command stores the value of `$$NOW`, a
+    guard also passes that time on, so that the collection's validator sees the same `$$NOW`.
 
     Raises:
         AccessDenied: the caller may not write to one of the command's collections.
@@ -310,10 +313,11 @@ def authorize_writes(request: Request, database: str, pending: bytes) -> bytes:
 
 
 def keep_documents_hidden(request: Request, database: str, pending: bytes, read: Container[str] | None) -> bytes:
-    """Restrict a transaction's pending writes so that they fail instead of revealing a hidden document to a read.
+    """Return a transaction's uncommitted writes, changed so that they fail on documents that the caller may not read.
 
-    Safety: the caller could otherwise update a hidden document, read the result, and abort without leaving a trace.
-    `read` holds the collections that the read uses, or is None if it may use any collection.
+    Safety: a read in a transaction sees the results of these writes. The caller could otherwise update a hidden
+    document, read the result, and abort without leaving a trace. `read` names the collections that the read uses, or is
+    None if it may use any collection.
     """
     fields = decode(pending)
     changes = [*fields.changes]
@@ -328,7 +332,8 @@ def keep_documents_hidden(request: Request, database: str, pending: bytes, read:
     if not revealed:
         return pending
     for name, step, position in writes:
-        # Restrict only the first write of each document. Later writes see what the transaction itself has stored.
+        # Restrict only the first write of each document, because only that write acts on the stored version. Later
+        # writes act on the result of the transaction's own writes.
         if (name, step[1]) in revealed and position is not None:
             changes[position] = restrict_to_readable(request, database, name, changes[position])
         revealed.discard((name, step[1]))
@@ -459,10 +464,11 @@ def require_whole_database(caller: Caller, verb: Verb, database: str, what: str)
 
 
 def require_rename(caller: Caller, database: str, name: str, to: str) -> None:
-    """Require the rights to rename a collection.
+    """Check that the caller may rename the collection `name` to `to`.
 
-    The caller needs the right `define` for both names. The rename must not let the caller read more documents, or
-    create documents that it could not write under the new name.
+    The caller needs the `define` right for both names. A rename must not bypass row filters, so the caller must be able
+    to read all documents of `name`. If the caller may write to `name`, it must also be allowed to write the same
+    documents to `to`.
 
     Raises:
         AccessDenied: the caller lacks a right.

@@ -91,10 +91,10 @@ def _parse_key(jwk: object) -> PublicKey:
 
 
 def find_signing_key(token: str, algorithm: str, keys: Sequence[PublicKey]) -> PublicKey | None:
-    """Return the key that has signed a token, or None. All keys must be meant for the algorithm.
+    """Return the key that has signed a token, or None. Every key in `keys` must support `algorithm`.
 
-    Only the signature is verified here, because PyJWT would reject a header that names one of `ALGORITHM_ALIASES`.
-    `parse_web_token` has already checked the header.
+    This verifies the signature directly, because PyJWT's `decode` would reject the algorithm name `Ed25519` in the
+    token's header. `parse_web_token` has already checked the header.
     """
     signed, _, signature = token.encode().rpartition(b".")
     for key in keys:

@@ -87,8 +87,8 @@ class TokenVerifier:
                 key = await self._check_signature(text, token, record, address)
         if key is None:
             raise _explain_rejection(token, record)
-        # Put the tenant into the user's name, because a subject is unique only within its tenant. The exception is a
-        # URL that the issuer lists literally: all such URLs share one set of users.
+        # A subject is unique only within its tenant, so include the tenant in the user's name if the token's `iss`
+        # matched a URL with `{tenantid}`. The URLs that are configured literally all share one set of users.
         has_tenant = (
             token.issuer not in record.settings.urls and self._directory.cluster_version >= Feature.TENANT_USERS
         )

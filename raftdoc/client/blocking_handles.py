@@ -48,7 +48,10 @@ Inner = TypeVar("Inner")
 def _make_blocking_upload(
     method: Callable[Concatenate[Inner, P], Awaitable[T]],
 ) -> Callable[Concatenate[Facade[Inner], P], T]:
-    """Like `make_blocking`, but does not read the content up front, and rewinds an open file after a failure."""
+    """Wrap an async upload method as a blocking method that streams the content instead of reading it all first.
+
+    If the upload fails and the content is an open file, the file is rewound so that the caller can retry.
+    """
     act: Callable[..., Awaitable[T]] = method
 
     def upload(self: Facade[Inner], /, name: str, content: UploadContent, **options: object) -> T:

@@ -1,6 +1,7 @@
-"""The methods of `AsyncClient` and its views: databases, backups, members and access.
+"""The methods of `AsyncClient` that manage databases, backups, cluster members and access rights.
 
-`from raftdoc import Client` loads this module, which therefore imports asyncio and the handles only when it needs them.
+`from raftdoc import Client` loads this module and must be fast. So asyncio and the database and collection classes are
+imported only in the methods that need them.
 """
 
 from __future__ import annotations

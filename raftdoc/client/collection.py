@@ -1006,13 +1006,15 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
         previous: bool = False,
         until: str | None = None,
     ) -> AsyncWatch[DocumentT]:
-        """Return a change feed for the collection, to iterate with `async for`. It starts now: see `AsyncWatch`.
+        """Return a change feed for the collection, to iterate with `async for`. By default, it starts at the present.
 
         After a failure the watch resumes on any node, without gaps or duplicates. With a filter, it reports only
-        matching documents, and also when a document starts or stops matching. With `snapshot`, the existing documents
-        come first as inserts, followed by `ready`. `resume_after` takes the `token` of a change; with it, `snapshot`
-        has no effect. With `previous`, a change also has the document as it was before. `until` takes the result of
-        the database's `snapshot`: the watch ends after the last change up to that state, and its `token` resumes there.
+        matching documents, and also when a document starts or stops matching.
+
+        With `snapshot`, the existing documents come first as inserts, followed by a `ready` event. `resume_after`
+        continues after the change that had this `token`, and overrides `snapshot`. With `previous`, each change
+        includes the document as it was before. `until` takes a token from `AsyncDatabase.snapshot`, and ends the watch
+        after the last change up to that snapshot; a new watch can resume there from this watch's `token`.
         """
         return AsyncWatch(
             self._caller,

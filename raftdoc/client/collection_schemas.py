@@ -74,7 +74,11 @@ def explicit_schema_of(kind: type) -> Schema:
 async def create_collection(
     send: SendRequest, database: str, collection: str, given: Mapping[str, Any], options: CallOptions
 ) -> None:
-    """Create a collection. Repeating the call is not a conflict, even if a write has derived a schema in between."""
+    """Create a collection, or succeed if it already exists with the `given` options.
+
+    A write through a model class may have added a schema to the collection since it was created. That schema is kept,
+    and does not count as a difference in the options.
+    """
     path = build_path("dbs", database, "collections", collection)
     try:
         await send("PUT", path, options, database=database, is_write=True, body=encode(given, typed=options.typed))

@@ -191,7 +191,7 @@ class MigrationFailed(RaftdocError):
 
 
 class UndoConflicts(RaftdocError):
-    """An undo stopped because it conflicts with later writes, and `wins` was not given to resolve the conflicts."""
+    """An undo stopped because it conflicts with later writes, and the option `wins` did not say which side to keep."""
 
     code = "undo_conflicts"
     conflicts: Sequence[Any] = ()

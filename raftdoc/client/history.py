@@ -11,21 +11,23 @@ from raftdoc.client.values import Document, decode
 
 @dataclass(frozen=True, slots=True)
 class Version:
-    """One change of a document. The documents are dicts, because an old version may not fit today's class."""
+    """One change of a document. It holds plain dicts, because an old version may not fit the current model class."""
 
     operation: str
-    """`insert`, `update`, `replace` or `delete`; under a row filter also `enter` and `leave`."""
+    """`insert`, `update`, `replace` or `delete`. A user who may read only some documents can also get `enter` or
+    `leave`, when a change made the document visible or invisible to that user.
+    """
     time_ms: int
     """The time of the write, by the leader's clock."""
     user: str | None
     label: str | None
     expired: bool
-    """Whether an index has deleted the document because it had expired."""
+    """Whether a TTL index deleted the document because it had expired."""
     revision: str | None
     document: Document | None
     """The document after the change, or None if it was deleted."""
     previous: Document | None
-    """For a `delete` or a `leave`, the document as it was before the change."""
+    """The document as it was before the change, if the change deleted it or hid it from the user (`leave`)."""
     difference: list[dict[str, Any]]
     """For an `update` or a `replace`, the changed fields. Each has its `path` as a list of names, its `old` and its
     `new` value.
@@ -33,7 +35,7 @@ class Version:
     `old` is omitted for an added field, and `new` for a removed field.
     """
     write: dict[str, Any]
-    """The write that made this change, in the same form as `Change.write` in a change feed."""
+    """The `id` and `time_ms` of the write that made this change, and whether that write was `atomic`."""
 
 
 def parse_version(fields: dict[str, Any], options: CallOptions) -> Version:

@@ -160,13 +160,16 @@ def _is_equal(given: Any, read: Any) -> bool:
 
 
 def _is_equivalent(field: Field, given: Any, read: Any) -> bool:
-    """Return whether two unequal values are stored identically, and are not different members of the field's union."""
+    """Return whether two unequal values count as the same because they have the same stored form.
+
+    They do not if the field is a union and they belong to different members of it.
+    """
     kinds = {each.kind for each in field.types if each.accepts(given) or each.accepts(read)}
     if type(given) is not type(read) and len(kinds) > 1 and Any not in kinds:
         return False
     try:
         return encode(field.store_plain(given), typed=True) == encode(field.store_plain(read), typed=True)
     except (InvalidUse, TypeError, ValueError):
-        # Only the field's serializer can encode these objects. Accept them if their class does not define equality,
-        # because then two instances are always unequal.
+        # The objects cannot be compared by their stored form, because only the field's serializer can encode them. If
+        # their class has no `__eq__`, their inequality means nothing, so accept them.
         return type(given) is type(read) and not any("__eq__" in vars(each) for each in type(given).__mro__[:-1])

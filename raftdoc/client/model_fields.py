@@ -56,9 +56,9 @@ _ORDER_SAMPLES: Final[dict[Any, list[Any]]] = {
         for hours in _NUMBERS
     ],
 }
-"""Ascending sample values that test whether a serializer preserves order.
+"""Ascending sample values of each type. A serializer is assumed to preserve order if its results for them ascend too.
 
-They catch the usual ways to lose it: numbers as strings, local times, encodings and encryption.
+The samples catch serializers that turn numbers into strings, store local times, or encode or encrypt values.
 """
 
 
@@ -81,14 +81,14 @@ class Field:
 
     @cached_property
     def compared(self) -> list[StoredType]:
-        """The types of the field and of its elements, because a filter compares a value with both."""
+        """The types that a filter can match here: the field's own types and, for an array, its element types."""
         is_array = any(map(_is_array, self.types))
         elements = [part for each in self.types for part in _parts_of(each, ELEMENT)] if is_array else []
         return [*self.types, *[each for element in elements for each in element.alternatives]]
 
     @cached_property
     def kinds(self) -> set[Any]:
-        """The Python classes of the `compared` types that have no custom serializer."""
+        """The Python classes of the field's values and array elements, except for types with a custom serializer."""
         return {each.kind for each in self.compared if not each.serialize}
 
     @cached_property
@@ -116,7 +116,8 @@ class Field:
         verdicts = []
         for kind in {each.kind for each in _unserialized(declared)} - {NoneType}:
             is_enum = issubclass(kind, Enum)
-            # Skip a type that the serializer rejects: the class may accept that type only as constructor input.
+            # If the serializer rejects the samples, skip this type. The model may accept it only as constructor input
+            # and convert it, so that it is never stored.
             with suppress(InvalidUse, TypeError):
                 samples = sorted(kind, key=lambda each: each.value) if is_enum else _ORDER_SAMPLES.get(kind, ())
                 stored = [self.store_plain(self._dump(declared, each)) for each in samples]
@@ -139,7 +140,7 @@ class Field:
         return store_constant(value, is_in_pydantic=self.is_in_pydantic)
 
     def store_for_comparison(self, value: Any) -> Any:
-        """Like `store`, for the operand of a condition."""
+        """Convert a value in a filter to its stored form. Raise if the serializer is not deterministic."""
         stored = self.store(value)
         if (self.serialized or isinstance(stored, dict | list)) and repr(stored) != repr(self.store(value)):
             raise InvalidUse(f"the serializer of {self} gives a different result each time, so no filter can match it")
@@ -163,7 +164,10 @@ class Field:
         return dumped
 
     def read(self, stored: Any, default: Any) -> Any:
-        """Convert a stored value to its Python value. Return `default` if a validator needs the other fields.
+        """Convert a stored value to its Python value.
+
+        The field is validated alone, so a validator that reads other fields of the model fails. In that case, return
+        `default`.
 
         Raises:
             TypeError, ValueError: the value is invalid.
@@ -188,7 +192,10 @@ class Field:
         return value
 
     def _serialize_input(self, value: Any) -> Any:
-        """Serialize a value whose type is not the field's: an already stored value, or input for the constructor."""
+        """Serialize a value that does not have the field's type, such as a string for a date field.
+
+        The value is first parsed by the field's validator. If that fails, the value is returned unchanged.
+        """
         for declared in self.serialized:
             if declared.accepts(attribute := self._read_if_valid(declared, value)):
                 return self._dump(declared, attribute)
@@ -206,15 +213,16 @@ class Field:
         except InvalidUse:
             return dump(read(value))
         try:
-            # Serializing twice is impossible or harmless if the serializer rejects its own output or leaves it
-            # unchanged.
+            # If the serializer rejects its own output, `value` cannot have been serialized already. If it leaves its
+            # output unchanged, serializing twice does no harm. In both cases `dumped` is correct.
             if not declared.accepts(dumped) or dump(dumped) == dumped:
                 return dumped
         except InvalidUse:
             return dumped
         attribute = read(value)
         if attribute == value or value != dump(attribute) == dump(attribute):
-            # The serializer cannot have produced this value, so the value is not serialized yet.
+            # Reading `value` leaves it unchanged, or reading and serializing it gives a different value. So `value` is
+            # not an output of the serializer, and still has to be serialized.
             if read(dumped) == value:
                 return dumped
         elif read(attribute) == attribute:
@@ -259,7 +267,7 @@ def _parts_of(parent: StoredType, name: str) -> list[StoredType]:
     is_position = name.isdigit() or name.startswith("$")
     if not is_position and _is_array(parent):
         elements = [each for element in _parts_of(parent, ELEMENT) for each in element.alternatives]
-        # As in the cluster, a name does not reach into an array within an array.
+        # A field name applies to the elements of an array, but not to those of a nested array, as on the server.
         return [part for each in elements if not _is_array(each) for part in _parts_of(each, name)]
     if parent.serialize:
         inner = [(each, part) for each in _unserialized(parent) for part in _parts_of(each, name)]
@@ -272,9 +280,10 @@ def _parts_of(parent: StoredType, name: str) -> list[StoredType]:
 
 
 def _through_serializer(parent: StoredType, container: StoredType, name: str, part: StoredType) -> StoredType:
-    """Return the type of a field or element whose parent has a serializer.
+    """Return the type of the field or element `part`, given that its `parent` has a custom serializer.
 
-    To convert such a part, wrap it in a parent that contains nothing else, and convert that parent.
+    That serializer accepts only a whole parent. So the returned type serializes a value by wrapping it in an otherwise
+    empty parent, serializing that parent, and extracting the value from the result.
     """
     key = 0 if container.kind is list else name
 
@@ -303,7 +312,7 @@ def store_constant(value: Any, *, is_in_pydantic: bool) -> Any:
 
 
 def to_generated_id(kind: type | None, id: str | None) -> Any:
-    """Convert a generated id to the class's id type. An `id` of None means that the cluster generates a string.
+    """Convert a generated UUID string to the type of the model's id field. Pass None if the cluster will generate it.
 
     Raises:
         InvalidUse: the class needs a UUID or an ObjectId, and `id` is None.

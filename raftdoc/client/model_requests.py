@@ -63,7 +63,10 @@ def _split(parent: FieldPath, path: str) -> FieldPath:
 
 @lru_cache(CLASS_CACHE_SIZE)
 def _converted_fields(kind: type) -> dict[str, Field]:
-    """Return the fields that need the class's own conversion before encoding, keyed by each of their names."""
+    """Return the top-level fields that contain a custom serializer or a duration, and so need conversion.
+
+    Each field is listed under both its attribute name and its stored name.
+    """
     classes, id_name = type_of(kind).alternatives, id_field_name(kind)
     names = {own: stored for each in classes for stored, own in each.attributes.items() if stored != id_name}
     for name in {name for each in classes for name in each.parts} - {ELEMENT}:
@@ -84,7 +87,7 @@ def _has_serializer(field: Field) -> bool:
 
 
 def resolve_document(kind: type | None, document: Any) -> Any:
-    """Convert the fields of a document that is given as a dict. It may have fields that the class lacks."""
+    """Convert the values of a dict to the form in which the model class stores them. Unknown fields are kept as is."""
     if kind is None or not (fields := _converted_fields(kind)) or not isinstance(document, Mapping):
         return document
     members = require_single_values(document).items()
@@ -99,7 +102,7 @@ def resolve_id(kind: type | None, id: Any) -> Any:
 
 
 def resolve_put(kind: type | None, id: Any, document: object) -> tuple[Any, Document]:
-    """Resolve the arguments of `put`, and return them as `split_put_arguments` does."""
+    """Return the id and the document of `put(id, document)` or `put(document)`, converted to their stored forms."""
     if document is None:
         return split_put_arguments(resolve_document(kind, id), None)
     return split_put_arguments(resolve_id(kind, id), resolve_document(kind, document))
@@ -123,17 +126,17 @@ def resolve_path(kind: type | None, path: Any) -> Any:
 
 
 def resolve_fields(kind: type | None, fields: Any) -> Any:
-    """Resolve the field names of an index or a sort. A key whose value is `{"$meta": ...}` is left unchanged."""
+    """Translate the field names of an index or a sort to stored names, except for `{"$meta": ...}` entries."""
     if kind is None or not isinstance(fields, Mapping):
         return fields
     return {path if isinstance(way, Mapping) else resolve_path(kind, path): way for path, way in fields.items()}
 
 
 def resolve_sort(kind: type | None, sort: Any) -> Any:
-    """Resolve a sort.
+    """Translate the field names of a sort to stored names, and check that each field can be sorted.
 
     Raises:
-        InvalidUse: a field is not stored in the order of its values.
+        InvalidUse: the stored values of a field would sort differently from its Python values.
     """
     if kind is None or not isinstance(sort, Mapping):
         return sort
@@ -151,7 +154,7 @@ def _resolve_direction(field: Field, direction: Any) -> Any:
 
 
 def _resolve_bound(field: Field, stored: Any) -> Any:
-    """Check that a stored value can be the bound of a range condition on the field."""
+    """Check that the field supports range conditions, and return the bound. A duration is marked for a later check."""
     field.require_order()
     is_duration = datetime.timedelta in field.kinds
     if is_duration and isinstance(stored, str) and str not in field.kinds:
@@ -219,7 +222,7 @@ def _resolve_condition(kind: type, path: FieldPath, condition: Any) -> Any:
 
 
 def _is_whole_set(field: Field, value: Any) -> bool:
-    # Exclude an array that is selected by its position, because `$all` does not look into such an array.
+    # Sets are matched with `$all`, which does not look into an array at a path that ends in an index, like `tags.0`.
     is_plain = not field.path[-1].isdigit() and not any(each.serialize for each in field.types)
     return is_plain and isinstance(value, set | frozenset) and len(value) > 1
 
@@ -233,7 +236,8 @@ def _resolve_equality(field: Field, value: Any) -> Any:
 def _resolve_value(field: Field, value: Any) -> Any:
     is_only_duration = field.kinds - {NoneType, list} == {datetime.timedelta} and not field.serialized
     if is_only_duration and isinstance(value, str | int | float | Decimal):
-        # Require a timedelta, because only a timedelta matches both stored forms: seconds, and 0.6.0's ISO string.
+        # A duration is stored as seconds, or as an ISO 8601 string if release 0.6.0 wrote it. A number or a string
+        # would match only one of these forms, so require a timedelta, which matches both.
         raise InvalidUse(f"{field} is a duration: compare it with a timedelta, not with a string or a number")
     if not isinstance(value, re.Pattern):
         return field.store_for_comparison(value)
@@ -364,7 +368,10 @@ def _check_arithmetic(field: Field, operator: str, operand: Any) -> None:
 
 
 def _resolve_update_pipeline(kind: type, stages: Sequence[Any]) -> Any:
-    """Check the fields that a pipeline sets, except the temporary ones that a later stage unsets."""
+    """Convert the values that an update pipeline sets to their stored forms, and check that their fields exist.
+
+    A field that a later stage unsets is temporary, so it need not exist in the model class.
+    """
     resolved, root = _store_constant(kind, stages), find_field(kind, ())
     unset_later: list[Any] = []
     for given, stage in zip(reversed(stages), reversed(resolved), strict=True):
@@ -393,7 +400,11 @@ def _rebuilds_document(stage: str, operand: Any) -> bool:
 
 
 def _resolve_assignment(field: Field, expression: Any, unserialized: Any) -> Any:
-    """Resolve the expression that a pipeline assigns to a field. The cluster cannot serialize computed values."""
+    """Return the expression that an update pipeline assigns to a field, with the field's serializer applied.
+
+    If the field has a serializer, only constants are accepted, because the cluster cannot run Python code on a computed
+    value. Otherwise `unserialized`, the expression as already converted, is returned.
+    """
     if not _has_serializer(field):
         return unserialized
     if expression == "$$REMOVE":

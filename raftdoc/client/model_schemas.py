@@ -52,7 +52,8 @@ def schema_of(kind: Any) -> Schema:
     builder = _SchemaBuilder()
     schema, definitions = builder.build(type_of(kind), ()), builder.definitions
     if "$ref" in schema:
-        # Inline the top level, because only the outermost object has an `_id`.
+        # Replace a top-level `$ref` with its target. The id field is renamed to `_id` below, and that must not affect
+        # nested objects of the same class.
         schema = definitions[own := schema["$ref"].rpartition("/")[2]]
         if f"'#/$defs/{own}'" not in repr(definitions):
             del definitions[own]
@@ -96,7 +97,9 @@ def _branches_of(schema: Schema) -> list[Schema]:
 class _SchemaBuilder:
     def __init__(self) -> None:
         self.definitions: dict[str, Schema] = {}
-        """The schemas of pydantic classes, by name. `widen_schema` uses the names to pair old and new versions."""
+        """The schema of each pydantic class, by class name. `widen_schema` matches a stored schema with it by that
+        name.
+        """
         self._names: dict[type, str] = {}
 
     def build(self, declared: StoredType, outer: tuple[StoredType, ...]) -> Schema:

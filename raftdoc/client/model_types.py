@@ -59,7 +59,9 @@ class StoredType:
     kind: Any
     """The Python class of the values: `list` for all arrays, `dict` for all mappings. May also be `Union` or `Any`."""
     parts: dict[str, StoredType] = field(default_factory=dict)
-    """The type of each field, by stored name. The key `ELEMENT` holds the type of array elements and other fields."""
+    """The type of each field, by stored name. The key `ELEMENT` gives the type of an array's elements, or of any field
+    that is not listed.
+    """
     choices: list[StoredType] = field(default_factory=list)
     """The members of a union."""
     attributes: dict[str, str] = field(default_factory=dict)
@@ -74,13 +76,13 @@ class StoredType:
     has_validator: bool = False
     """Whether a custom validator receives the stored value before pydantic validates it."""
     serialize: Conversion | None = None
-    """The custom serializer, if any. With one, the other attributes describe the serializer's input."""
+    """The custom serializer, if any. The attributes above describe the value before it is serialized."""
     serialized: StoredType | None = None
     """The type that `serialize` declares for its result."""
 
     @cached_property
     def alternatives(self) -> list[StoredType]:
-        """The members of all nested unions. A union with a serializer counts as one type."""
+        """This type as a flat list of union members, or just itself if it is not a union or has its own serializer."""
         if self.kind is not Union or self.serialize:
             return [self]
         return [each for choice in self.choices for each in choice.alternatives]
@@ -150,10 +152,12 @@ def type_of(kind: Any) -> StoredType:
 
 @lru_cache(CLASS_CACHE_SIZE)
 def is_stored_by_alias(kind: Any) -> bool:
-    """Return False for a pydantic dataclass with aliases. Like every dataclass, it is stored under attribute names.
+    """Return whether a pydantic class stores its fields under their aliases.
+
+    The result is False only for a dataclass with aliases, because dataclasses are stored under their attribute names.
 
     Raises:
-        InvalidUse: it contains a model with aliases, and pydantic cannot apply the aliases of only some classes.
+        InvalidUse: such a dataclass contains a model with aliases. pydantic applies either all aliases or none.
     """
     if hasattr(kind, "model_fields"):
         return True
@@ -234,7 +238,7 @@ def dump_model(model: Any) -> Any:
 
 
 def build_partial(kind: Any, attribute: str, value: Any) -> Any:
-    """Return an object with one field set, without validation, so that its serializers can convert that field."""
+    """Build an unvalidated instance of `kind` with only `attribute` set, so that this one field can be serialized."""
     if not dataclasses.is_dataclass(kind):
         model = kind.model_construct()
         vars(model)[attribute] = value
@@ -268,8 +272,8 @@ class _CoreTranslator:
         built.constraints = {**built.constraints, **schema.get("metadata", {}).get("pydantic_js_updates", {})}
         is_indivisible = any(map(_has_custom_serializer, self._iter_unnamed_parts(schema)))
         if is_indivisible or _has_custom_serializer(schema):
-            # Make a type mismatch an error for dict keys and tuple positions. By default, pydantic only warns and
-            # leaves the value unserialized.
+            # If a dict key or a tuple item has a serializer, make pydantic raise an error for a value of the wrong
+            # type. By default, it only warns and leaves the value unserialized.
             serializer, warnings = self._compile("SchemaSerializer", schema), "error" if is_indivisible else False
             built.serialize = lambda value: _dump(serializer(), value, by_alias=self._by_alias, warnings=warnings)
             declared = schema.get("serialization", {}).get("return_schema")
@@ -285,7 +289,10 @@ class _CoreTranslator:
         return cache(partial(getattr(import_module("pydantic_core"), name), whole, self._config))
 
     def _iter_unnamed_parts(self, schema: CoreSchema) -> Iterator[CoreSchema]:
-        """Yield the schemas of dict keys and tuple positions, whose serializers can only run on the whole container."""
+        """Yield the schemas of a dict's keys or of a fixed-length tuple's items.
+
+        If one of them has a custom serializer, the dict or tuple can only be serialized as a whole.
+        """
         is_fixed = schema["type"] in ("tuple", "named-tuple", "call") and schema.get("variadic_item_index") != 0
         for each in _iter_schemas(schema if is_fixed else schema.get("keys_schema")):
             yield self._definitions.get(each.get("schema_ref", ""), each)
@@ -308,7 +315,8 @@ class _CoreTranslator:
             case {"choices": choices}:
                 given = choices.values() if isinstance(choices, dict) else choices
                 members = [self.translate(each[0] if isinstance(each, tuple) else each) for each in given]
-                # Drop a secret type from the union: a secret is stored as its plain value, which is the other member.
+                # Drop secret types such as `SecretStr`. A secret is stored as its plain value, whose type is already
+                # another member of the union.
                 return _union([each for each in members if not hasattr(each.kind, "get_secret_value")] or members)
             case {"type": "literal", "expected": values}:
                 return _one_of(values)
@@ -377,7 +385,8 @@ class _CoreTranslator:
 
 def _translate_scalar(schema: CoreSchema) -> StoredType:
     if schema["type"] == "function-plain":
-        # Infer the type from the validator. A class that defines its own schema uses its constructor or a class method.
+        # The schema names no type, only a validator function. If that function is a class's constructor or one of its
+        # class methods, assume that the values are instances of that class.
         kind = getattr(function := schema["function"]["function"], "__self__", function)
         return StoredType(kind if isinstance(kind, type) and not is_model(kind) else Any)
     return StoredType(CORE_SCALARS.get(schema["type"], Any if schema["type"] == "any" else object), constraints=schema)
@@ -398,8 +407,8 @@ def _has_custom_serializer(schema: CoreSchema) -> bool:
     serialization = schema.get("serialization", {})
     if serialization.get("when_used", "always").startswith("json") or "function" not in serialization:
         return bool(schema["type"] == "json")
-    # pydantic's built-in serializers leave paths, URLs, secrets and containers unchanged. Only those with an encoder,
-    # such as Base64, count as custom.
+    # pydantic has serializers of its own for paths, URLs, secrets and containers, and they leave the value unchanged.
+    # Count a serializer from pydantic as custom only if it encodes the value, as Base64 types do.
     function = serialization["function"]
     is_own = getattr(function, "__module__", "").startswith("pydantic.")
     return not is_own or hasattr(getattr(function, "__self__", None), "encoder")

@@ -145,7 +145,9 @@ def _attribute_names(kind: type) -> list[str]:
 
 
 def add_unknown_fields(value: Any, dumped: Any, name: str = "") -> None:
-    """Add the unknown fields of the objects in `value` to `dumped`, pydantic's dump of it. `name` is for errors.
+    """Copy into `dumped`, pydantic's dump of `value`, the stored fields that the model classes do not declare.
+
+    These fields were kept on the objects when they were read. `name` is the field's name, for error messages.
 
     Raises:
         InvalidUse: pydantic has dumped an object as one of its base classes.
@@ -166,7 +168,8 @@ def add_unknown_fields(value: Any, dumped: Any, name: str = "") -> None:
                     dumped[key] = member
             for key, attribute in layout.computed_names.items():
                 if key in dumped:
-                    # Recompute a computed field that the stored document had, because its old value may be out of date.
+                    # A computed field is in `dumped` only if it was copied from the stored document. That value may be
+                    # out of date, so compute it again.
                     dumped[key] = value.__pydantic_serializer__.to_python(value, include={attribute}).popitem()[1]
     elif isinstance(dumped, dict | list | tuple | deque) and isinstance(value, Mapping | abc.Sequence):
         parts = [each.values() if isinstance(each, Mapping) else each for each in (value, dumped)]
@@ -307,7 +310,7 @@ def _validate(kind: Any, stored: Any) -> Any:
 
 @lru_cache(CLASS_CACHE_SIZE)
 def _names_to_prepare(kind: type) -> list[str]:
-    """Return the stored names of the fields that `prepare_value` can change or reject."""
+    """Return the stored names of the fields that may hold a duration or an ObjectId to convert before validation."""
     parts = {name: part for each in type_of(kind).alternatives for name, part in each.parts.items()}
     return [
         name
@@ -317,10 +320,10 @@ def _names_to_prepare(kind: type) -> list[str]:
 
 
 def prepare_value(types: list[StoredType], value: Any) -> Any:
-    """Convert the durations and ObjectIds in a stored value to what the validators of these types expect.
+    """Convert the durations and ObjectIds in a stored value to the Python objects that pydantic's validators expect.
 
     Raises:
-        ValueError: an ObjectId would be saved as something else.
+        ValueError: the model would not write an ObjectId back as an ObjectId.
     """
     if not isinstance(value, dict | list | Decimal):
         return value
@@ -366,9 +369,9 @@ class _Layout(NamedTuple):
     known: frozenset[str] | None
     """The stored names that the class reads, or None if it keeps all."""
     computed_names: dict[str, str]
-    """Like `names`, for pydantic's computed fields."""
+    """Maps the stored name of each of pydantic's computed fields to the name of its attribute."""
     base_names: list[set[str]]
-    """The stored names of each base class that has fewer fields."""
+    """The stored field names of each base class with fewer fields, to detect an object dumped as its base class."""
     is_root: bool
     reads_raw_input: bool
 
@@ -379,7 +382,8 @@ def _layout_of(kind: Any) -> _Layout | None:
         return None
     is_dataclass = dataclasses.is_dataclass(kind)
     fields = getattr(kind, "__pydantic_fields__", {}) if is_dataclass else kind.model_fields
-    # List both the attribute names and the aliases of a dataclass: it is stored by alias only inside a model.
+    # A dataclass is stored under its attribute names, but under its aliases when nested in a pydantic model. So list
+    # both.
     names = {name: name for name in _attribute_names(kind)} if is_dataclass else {}
     names |= {field.serialization_alias or name: name for name, field in fields.items()}
     hints = {key: fields[name].annotation if name in fields else Any for key, name in names.items()}

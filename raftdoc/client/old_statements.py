@@ -1,4 +1,7 @@
-"""Emulates a dry run for a node of 0.6.0, which has no such endpoint. Only a rolling upgrade needs this module."""
+"""Runs a transaction's update or delete by filter on a node of release 0.6.0, which lacks the `/dry-run` endpoint.
+
+Only a rolling upgrade needs this module.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ UPDATE_STAGES: Final = frozenset({"$set", "$addFields", "$unset", "$project", "$
 
 
 async def emulate_dry_run(run: TransactionRun, collection: str, request: JsonObject) -> JsonObject:
-    """Read the matching documents, buffer a write of each, and read them again for the result."""
+    """Find the matching documents, and buffer one write for each. Then read them again to count the modified ones."""
     selection: JsonObject = {
         name: request[name] for name in ("filter", "exact_filter", "sort", "collation") if name in request
     }

@@ -17,11 +17,14 @@ IMPLIED_FIELDS: Final[dict[str, JsonObject]] = {
     "delete": {"delete": True},
     "find-and-modify": {"return": "before"},
 }
-"""The fields that each endpoint implies. A dry run must state them, because it serves all three endpoints."""
+"""The request fields that each endpoint implies. `/dry-run` replaces all three endpoints, so it needs them stated."""
 
 
 async def run_statement(run: TransactionRun, collection: str, endpoint: str, body: JsonObject) -> JsonObject:
-    """Run an `update`, `delete` or `find-and-modify` in a transaction. The result has the fields of all three."""
+    """Run an `update`, `delete` or `find-and-modify` in a transaction.
+
+    Whatever the endpoint, the result has `matched`, `modified`, `deleted`, `upserted_id` and `document`.
+    """
     request = IMPLIED_FIELDS[endpoint] | body
     try:
         result = await _compute_and_buffer(run, collection, request)

@@ -1,8 +1,9 @@
 """Detects durations and UUIDs that are stored as strings, where they would cause a wrong result.
 
-Release 0.6.0 stored a duration as an ISO 8601 string, and a handle without a class stores a UUID as a string. A test
-for equality matches both forms (see `uuids`). But the cluster orders and deduplicates values by their stored type, so
-a range, a sort or a unique index would overlook the strings. Such a call is rejected until the field is converted.
+A model class stores a duration as a number and a UUID as binary data. But release 0.6.0 stored durations as ISO 8601
+strings, and a collection that is opened without a class stores UUIDs as strings. Equality filters match both forms (see
+`uuids`). A range, a sort or a unique index would treat the two forms as different values, so a call that relies on one
+of these is rejected until the stored strings are converted.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ _PATTERNS: Final = {datetime.timedelta: r"^-?P[0-9T]", UUID: f"^{UUID_PATTERN}$"
 
 
 class _Ordered:
-    """Marks a value in a resolved request that makes the cluster compare or sort the durations in `field`."""
+    """A mixin that tags a value in a request, to record that the request sorts by or compares the duration `field`."""
 
     field: Field
 
@@ -37,7 +38,10 @@ _MARKED_CLASSES: Final = {kind: type("Ordered", (_Ordered, kind), {}) for kind i
 
 
 def mark_ordered(value: Decimal | int | str, field: Field) -> Any:
-    """Return a marked copy of a range bound, sort direction or expression, for `iter_ordered_durations` to find."""
+    """Return a copy of `value` that is tagged with the duration field that it sorts by or is compared with.
+
+    Before the request is sent, `iter_ordered_durations` finds the tags, and each such field is checked for strings.
+    """
     marked = next(marked for kind, marked in _MARKED_CLASSES.items() if isinstance(value, kind))(value)
     marked.field = field
     return marked
@@ -73,10 +77,10 @@ async def check_order(send: SendRequest, database: str, path: str, options: Call
 
 
 async def check_unique_indexes(send: SendRequest, database: str, path: str, options: CallOptions, kind: type) -> None:
-    """Check that no unique index has strings where the class stores UUIDs or durations.
+    """Check that no field of a unique index holds strings where the model class stores UUIDs or durations.
 
     Raises:
-        InvalidUse: the index would accept such a value a second time.
+        InvalidUse: a field does. The index would not recognize a new UUID or duration as a duplicate of its string.
     """
     if not any(each.kind in _PATTERNS for each in type_of(kind).iter_nested()):
         return
@@ -86,7 +90,7 @@ async def check_unique_indexes(send: SendRequest, database: str, path: str, opti
             field = find_field(kind, tuple(name.split(".")))
         except InvalidUse:
             continue
-        # Skip `_id`, because `StoredIds` looks up the stored form of each id.
+        # Skip `_id`: before a write, the client looks up whether the id is already stored as a string.
         for each in () if name == "_id" or str in field.kinds else field.kinds & _PATTERNS.keys():
             if await _has_string(send, database, path, options, field, each, {"filter": {}}):
                 raise InvalidUse(

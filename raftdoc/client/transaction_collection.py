@@ -312,7 +312,7 @@ class AsyncTransactionCollection(PymongoHintsMixin, Generic[DocumentT]):
 
 
 class _StatementCollection(AsyncCollection[Any]):
-    """Converts the arguments and the result of a write by filter as usual, but runs the write within a transaction."""
+    """Runs a write by filter in a transaction, reusing the argument and result handling of `AsyncCollection`."""
 
     def __init__(self, run: TransactionRun, name: str, model: type | None) -> None:
         super().__init__(
@@ -330,5 +330,6 @@ class _StatementCollection(AsyncCollection[Any]):
         return Response(200, {}, orjson.dumps(result))
 
     def _decode_written_document(self, document: Document, response: Response) -> Any:
-        # Unlike the base class, don't add to an error that the write was applied: nothing is applied before the commit.
+        # The base class marks a decoding error as "the write was applied". In a transaction that would be wrong,
+        # because nothing is applied before the commit.
         return self._decode_document(document)

@@ -78,7 +78,9 @@ class TransactionRun:
         """The default collation of each collection, keyed by the path of the query endpoint."""
         self.checks_bytes = 0
         self._rights: set[str] = set()
-        """The Raftdoc-Rights digests that the reads returned. Each identifies the caller's claims and lookups."""
+        """The digests of the caller's rights that the reads returned in the Raftdoc-Rights header. There are several if
+        the rights changed between reads.
+        """
         self._seen: dict[str, tuple[str, dict[bytes, Json]]] = {}
         """For each collection: the oldest state read by a query that saw buffered updates, and the ids of those
         updates.
@@ -89,7 +91,10 @@ class TransactionRun:
         self.written_classes: dict[tuple[str, type | None], None] = {}
         """The collections and model classes of `writes`, in the order of their first use."""
         self.ordering_writes: list[tuple[str, JsonObject]] = []
-        """The buffered writes that have a range condition on a duration, each with its collection."""
+        """The buffered writes, with their collections, whose filters have a range condition on a duration field.
+
+        Before the writes are sent, these fields are checked for durations that are stored as strings.
+        """
         self.held: dict[str, BufferedWrites] = {}
         """An index of `writes` for each collection."""
         self.moment_count = 0
@@ -191,12 +196,16 @@ class TransactionRun:
         return response.member("at", str)
 
     async def check_classes(self) -> None:
-        """Run the duration and schema checks of the model classes. Call this before sending the buffered writes."""
+        """Prepare to send the buffered writes that use model classes.
+
+        Reject range conditions on durations that are stored as strings, and set or widen each collection's schema.
+        """
         for name, write in [*self.ordering_writes]:
             path = build_path("dbs", self.database, "collections", name)
             await reject_unordered(self.caller, self.database, path, self.next_call_options(), write)
         for name, kind in [*self.written_classes]:
-            # Skip the schema if the run also writes to the collection without a class: those writes may not fit it.
+            # Don't set the class's schema on a collection to which this run also writes plain dicts, because the schema
+            # could reject them.
             if kind is not None and (name, None) not in self.written_classes:
                 await self.caller.schemas.check(self.caller.call, self.database, name, kind, self.next_call_options())
 
@@ -206,7 +215,11 @@ class TransactionRun:
 
     @property
     def preferences(self) -> list[tuple[str, str]]:
-        """The headers to send with the checks. Several digests are joined, so the node sees that the rights changed."""
+        """The headers for the commit, which send back the digest of the caller's rights that the reads returned.
+
+        If the reads returned several digests, they are joined. The result matches no digest, so the node concludes that
+        the rights have changed.
+        """
         return [("Prefer", f"rights={'_'.join(self._rights)}")] if self._rights else []
 
     def copy_as_json(self, value: object) -> Any:

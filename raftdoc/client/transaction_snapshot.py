@@ -18,7 +18,7 @@ JsonObject = dict[str, Any]
 
 SNAPSHOT_HEADER: Final = "Raftdoc-Snapshot"
 NO_SNAPSHOT_VERDICTS: Final = ("none", "shards")
-"""The values of SNAPSHOT_HEADER that mean that a read had no snapshot. Only nodes of 0.6.0 send `shards`."""
+"""The values of SNAPSHOT_HEADER that mean "this read did not use a snapshot". Only release 0.6.0 sends `shards`."""
 
 
 class RunSnapshot:
@@ -62,7 +62,7 @@ class RunSnapshot:
         return "snapshot" if self.at is None else f'snapshot="{self.at}"'
 
     async def begin_read(self, collection: str) -> None:
-        """Take a frozen snapshot before the first read, if the previous run failed because it had no snapshot."""
+        """If the previous attempt failed for lack of a snapshot, take one now, and serve all reads from it."""
         self._collection = self._collection or collection
         async with self._lock:
             if self._is_needed and self.is_wanted and self.at is None:

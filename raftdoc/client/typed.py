@@ -68,7 +68,7 @@ class BinaryUUID(uuid.UUID):
 
 
 class Seconds(decimal.Decimal):
-    """The stored form of a `timedelta`. A decimal is exact, and pydantic reads a number as seconds."""
+    """A `timedelta` in its stored form: seconds as a decimal, which is exact and which pydantic reads as a duration."""
 
     __slots__ = ()
 
@@ -81,7 +81,7 @@ def duration_to_seconds(duration: datetime.timedelta) -> Seconds:
 def seconds_to_duration(seconds: decimal.Decimal | float) -> datetime.timedelta:
     from fractions import Fraction
 
-    # A fraction is exact under any decimal context.
+    # Multiply as a Fraction, because Decimal arithmetic would round to the precision of the caller's decimal context.
     return round(Fraction(seconds) * 1_000_000) * _MICROSECOND
 
 

@@ -1,8 +1,9 @@
 """Makes a UUID in a request stand for both of its stored forms.
 
-A model or a typed handle stores a UUID as binary data, and any other handle as a string. Changing either would split
-the values of existing fields, for unique indexes, joins and older clients. So a filter is widened to match both forms.
-An id is a key, which has only one form: `StoredIds` looks up which one the document has.
+The client stores a UUID as binary data if it uses a model class or `typed=True`, and as a string otherwise. Changing
+either rule would mix both forms in existing fields, which would break unique indexes, joins and older clients. So a
+filter is rewritten to match both forms. An operation by id can name only one form, so `StoredIds` first looks up which
+form the document's id has.
 
 A duration has two forms as well: seconds, and the ISO 8601 string that release 0.6.0 stored.
 """
@@ -56,7 +57,10 @@ def encode_request(body: Mapping[str, Any], options: CallOptions) -> bytes:
 
 
 async def reject_unordered(caller: RequestSender, database: str, path: str, options: CallOptions, body: Any) -> None:
-    """Run `check_order` for a resolved request. Its search bypasses any transaction, to stay out of the read set."""
+    """Raise InvalidUse if a request sorts by or compares a duration field that has values stored as strings.
+
+    The query that looks for such strings runs outside any transaction, so that it cannot cause a conflict.
+    """
     if any(iter_ordered_durations(body)):
         await check_order(getattr(caller, "outside", caller).call, database, path, options, widen_request(body))
 
@@ -128,7 +132,8 @@ def _both_forms(values: Iterable[Any]) -> list[Any]:
 def _forms_of(value: Any) -> list[Any]:
     forms = [to_builtin_types(value, encode_uuid), to_builtin_types(value, uuid_to_string)]
     if has_uuid(forms[0]):
-        # The UUIDs are converted now, so `has_uuid` has found a duration. Add its ISO 8601 form too.
+        # `has_uuid` also detects durations. No UUID objects are left in `forms[0]`, so it contains a duration: add the
+        # forms with ISO 8601 strings.
         forms += [*map(_with_iso_durations, forms)]
     return [*{encode(form): form for form in forms}.values()]
 
@@ -140,7 +145,7 @@ def _with_iso_durations(value: Any) -> Any:
         return [*map(_with_iso_durations, value)]
     if not isinstance(value, Seconds):
         return value
-    # Release 0.6.0 stored ISO durations only through pydantic, so skip this form if pydantic is not loaded.
+    # Only pydantic models ever stored ISO 8601 durations (in release 0.6.0), so skip that form without pydantic.
     return serialize_like_pydantic(seconds_to_duration(value)) if sys.modules.get("pydantic_core") else value
 
 

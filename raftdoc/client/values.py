@@ -48,7 +48,7 @@ else:
 
 _ORJSON_OPTIONS = orjson.OPT_PASSTHROUGH_DATETIME | orjson.OPT_PASSTHROUGH_DATACLASS
 _PATH_DEPTH_MAX: Final = 16
-"""The longest path in an encoding error. The limit stops the search in a value that contains itself."""
+"""The most levels to descend when locating a value that cannot be encoded. It ends the search in a cyclic value."""
 _UNCHANGED_TYPES: Final = frozenset({str, int, bool, type(None), datetime, Decimal, bytes})
 
 

@@ -12,7 +12,7 @@ modules that are listed below it.
     files                  files of any size (GridFS)
     outputs                `$out` and `$merge`
     empty_input            runs a pipeline whose collections do not exist
-    dominant_values        finds the value of a shard key that dominates a shard, for the health report
+    dominant_values        finds the shard key value that overloads a shard, for the health report
     read_set               the data that a query in a transaction has read, and therefore depends on
     store                  `DocumentStore`: documents, queries, feeds, collections and indexes
     rpc_handlers           the table that maps each kind of RPC to its handler
@@ -30,7 +30,7 @@ modules that are listed below it.
     changes                change feeds
     bulks                  writes many documents by id
     transactions           atomic checks and writes; two-phase commit across shards
-    snapshots              snapshots of several shards: by the cluster clock, or at a standstill
+    snapshots              snapshots of several shards: by the cluster clock, or at one instant between commits
     request_status         looks up the outcome of a request by its idempotency key
     waits                  orders the writers that compete for a document
     statements             what a write statement does to the documents that it finds

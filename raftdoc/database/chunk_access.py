@@ -1,8 +1,8 @@
-"""Gives chunks the rights of their file, for a caller that may not access all files of a bucket.
+"""Lets a caller that may access only some files of a GridFS bucket access exactly the chunks of those files.
 
-By itself, such a caller's permit for the chunks covers no file (`Rights.follows_files`). Before a read or a write, this
-module looks up the files that the request can reach, and returns a copy of the request whose permit lists those that
-the caller may access. From there on, that is an ordinary row filter. Code that skips the lookup finds no chunks.
+By default, such a caller's row filter on the chunks matches nothing (`Rights.follows_files`). Before a read or a write,
+this module looks up which of the request's files the caller may access, and returns a copy of the request whose row
+filter lists those files. Code that skips this lookup finds no chunks.
 
 A driver writes the chunks before the file document, and deletes them after it. In between, an *owner record* in the
 bucket's `upkeep` collection reserves the file id for one user:
@@ -13,8 +13,8 @@ bucket's `upkeep` collection reserves the file id for one user:
 2. Deleting a file document records the owner of its id, so that the same user can then delete the chunks.
 3. An owner record counts only while the file does not exist. It is released once the file exists, or has no chunks.
 
-Callers with the right to all files make no owner records. Their chunks are protected because an id with chunks is not
-unused.
+Callers with the right to all files make no owner records. Nobody else can claim their file ids, because an id that
+already has chunks does not count as unused.
 
 Files of one name are versions of one file. So a caller may not use the name of a file that it cannot access: for users
 who can read both files, the new file would replace that one. This check is not atomic with the write, so two users that
@@ -266,9 +266,10 @@ class _Bucket:
         return files
 
     async def build_name_filter(self, writes: Sequence[DocumentWrite]) -> dict[str, Any]:
-        """Return a filter for the file documents whose names these writes may use.
+        """Return a filter that a written file document must match, so that it cannot take another user's file name.
 
-        The filter lists the permitted names, not the taken ones, so it also rejects any name that an update computes.
+        The filter lists the allowed names instead of the forbidden ones. So it also rejects a name that an update
+        computes, which cannot be checked in advance.
         """
         names = {name for name in _iter_stored(writes, "filename") if isinstance(name, str)}
         may_read = _rights_of(self._request).is_allowed(Verb.READ, self._database, self.files)
@@ -277,7 +278,7 @@ class _Bucket:
         found = await self._find(self.files, taken, "filename", FILTERED_FILES_MAX)
         if len(found) >= FILTERED_FILES_MAX:
             names.clear()
-        # Remove the taken names. A `filename` that is an array takes each of its elements.
+        # Remove the names that other users' files have. If a `filename` is an array, each element counts as a name.
         for value in [each["filename"] for each in found]:
             names.difference_update(map(str, value if isinstance(value, list) else [value]))
         # Always permit a file's current name, even if an administrator has given another user's file the same name.
@@ -439,14 +440,14 @@ def _id_of(write: DocumentWrite) -> JsonValue:
 
 
 def _may_set_name(write: DocumentWrite) -> bool:
-    """Return False for a deletion, and for update operators or a merge patch that do not mention `filename`."""
+    """Return whether a write may set a file's `filename`. If in doubt, return True."""
     if write.update is None or creates_document(write.step):
         return bool(write.step[0] != StepKind.DELETE)
     return not write.update.startswith(b"{") or b"filename" in write.update
 
 
 def _iter_stored(writes: Iterable[DocumentWrite], field: str) -> Iterator[JsonValue]:
-    """Yield each literal value that the writes store in a field. Computed values are rejected later, by the guards."""
+    """Yield each constant that the writes store in `field`. Values that an update computes are not included."""
     for write in writes:
         for text in (*write.step[2:], write.update):
             if isinstance(text, bytes) and text.startswith(b"{"):

@@ -151,8 +151,8 @@ class Database(DocumentStore):
         """Change the settings of a database with `write`, and return the outcome and the updated description."""
         outcome = await write(request, name)
         with mark_errors_applied():
-            # Use a fork, so that the response keeps the write's index token, which a session needs. The token of
-            # `database_info` covers only the catalog.
+            # Read with a copy of the request (`fork`), so that the read does not replace the log indexes that the
+            # response reports. The client needs the write's indexes to read its own write later.
             return outcome, await self.database_info(request.fork()._replace(min_index=request.report.indexes), name)
 
     def connected_peers(self) -> list[NodeId]:

@@ -126,7 +126,9 @@ class NodeSettings:
     erase_interval_ms: int = ERASE_INTERVAL_MS
     """See `Eraser`."""
     idempotency_retention_ms: int = IDEMPOTENCY_RETENTION_MS
-    """How long idempotency records are kept. `BindingSweeper` keeps vacant bindings for at least as long."""
+    """How long idempotency records are kept. The entry that maps a deleted document's id to its shard is kept at least
+    as long, so that a retry can still find its record.
+    """
     snapshot_bytes_per_s: int = SNAPSHOT_BYTES_PER_S
     replica_count: int = REPLICAS
     """The number of replicas of a new database."""

@@ -146,7 +146,7 @@ class Eraser:
         log.info("deleted data is erased deleted_before=%s", datetime.fromtimestamp(begun_ms // 1000, UTC).isoformat())
 
     async def _erase_index_failures(self) -> None:
-        """Erase the messages of the failed indexes in this node's groups. They may quote deleted documents."""
+        """Erase the error messages of failed index builds on this node, because they may quote deleted documents."""
         replicas = [*self._node.replicas.values()] if self._node.level >= Feature.ERASED_FAILURES else []
         for replica in replicas:
             if isinstance(replica.machine, DatabaseMachine) and replica.machine.index_work.has_unerased_failures():

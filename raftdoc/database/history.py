@@ -113,12 +113,14 @@ class DatabaseHistory:
         return now._replace(time=time)
 
     async def resolve_time(self, request: Request, database: str, time: int) -> PastTime:
-        """Return the `Request.at` for reads at an operation time. Wait if the time is slightly in the future.
+        """Check that the database can be read as of `time`, and return the value to use as `Request.at`.
+
+        If `time` is slightly in the future, wait until it has passed.
 
         Raises:
             Conflict: the database keeps no history.
-            Compacted: its history begins later.
-            InvalidRequest: the time is further in the future.
+            Compacted: the database's history begins after `time`.
+            InvalidRequest: `time` is further in the future than clock skew can explain.
         """
         if operation_time_to_ms(time) > self._node.time_ms() + WALL_CLOCK_SKEW_MS_MAX:
             raise InvalidRequest("at must not be later than the present", pointer="/at")
@@ -188,7 +190,9 @@ class DatabaseHistory:
                 )
 
     async def find_feed_end(self, request: Request, database: str, time_ms: int) -> tuple[tuple[GroupId, Index], ...]:
-        """Return the log indexes at which a feed has reported every write up to `time_ms`, and few later ones.
+        """Return, for each group, the log index at which a feed must end to include every write up to `time_ms`.
+
+        The feed may then also include a few later writes.
 
         Raises:
             Conflict: the database keeps no history.
@@ -196,8 +200,9 @@ class DatabaseHistory:
         return await self._retries.run(self._find_feed_end, request, database, time_ms)
 
     async def _find_feed_end(self, request: Request, database: str, time_ms: int) -> tuple[tuple[GroupId, Index], ...]:
-        # Safety: never end after this snapshot, in which every commit is finished. A shard records how late it logged a
-        # commit only when that commit finishes.
+        # Safety: the feed must not end after this snapshot, in which all cross-shard commits are finished. A shard may
+        # log a commit well after its commit time, and records that delay only when the commit finishes. So for later
+        # commits, the shard cannot yet tell where the feed must end.
         now = dict((await self._snapshots.take(request, database)).indexes)
         record = await self._get_record(request, database)
         groups, limits = (record.group, *record.parts), [*now.values()]
@@ -250,9 +255,10 @@ class DatabaseHistory:
     async def find_history_start_here(
         self, request: Request, database: str, time: int | None
     ) -> tuple[int | None, int]:
-        """Wait until the group has passed `time`, and return its `find_history_start` and its layout.
+        """Return the earliest time at which this group can be read (None without history), and its layout number.
 
-        For a retired group, `time` is None.
+        The layout number increases each time the database is resharded. First wait until the group's log has reached
+        `time`, which is None for an old shard that resharding has replaced.
         """
         assert request.shard is not None, database
         replica = await self._router.read_barrier(request.shard, request.deadline_ns)

@@ -35,7 +35,10 @@ def attach_idempotency_key(call: Call, retention_ms: int) -> None:
 
 
 def set_idempotency(call: Call, key: str, fingerprint: Fingerprint, retention_ms: int) -> Idempotency:
-    """Set the idempotency key of the call's request, and return it. `fingerprint` must already cover the body."""
+    """Attach an idempotency key to the call's request, and return the resulting `Idempotency`.
+
+    The caller must already have added the request's body to `fingerprint`.
+    """
     idempotency = Idempotency(key, fingerprint.digest(), retention_ms, owner=call.request.key_owner)
     call.request = call.request._replace(idempotency=idempotency, is_key_fresh=is_key_fresh(call.fields))
     return idempotency

@@ -35,11 +35,11 @@ class RequestOptions(NamedTuple):
 
 
 class CachedHeader:
-    """The parsed header of the newest request on a connection.
+    """The parsed header of the latest request on a connection, and the results of the checks on that header.
 
-    Safety: a proxy sends the requests of many clients over one connection. So the results of checks are cached here,
-    where they apply only to a header with exactly the same bytes, and not on the connection. Only the value of
-    Content-Length may differ, and no cached result depends on that value.
+    Safety: a proxy sends the requests of many clients over one connection, so a result must not be cached per
+    connection. This object is reused only for a header with exactly the same bytes. The one exception is the value of
+    Content-Length, on which no cached result depends.
     """
 
     __slots__ = ("_operation", "_terms", "fields", "header", "is_origin_checked", "request_id", "takes_fast_path")

@@ -42,9 +42,10 @@ def json_response(value: Mapping[str, Any], status: int = 200, fields: str = "")
 
 
 def format_rights_header(request: Request) -> str:
-    """Return the Raftdoc-Rights header line, or "" if the caller's row filters use no claims or lookups.
+    """Return the Raftdoc-Rights header line, or "" if the caller's row filters use no token claims or lookups.
 
-    A transaction sends this digest back with its commit, which shows whether the rights have changed since the read.
+    The header is a digest of the values that those filters use. A client sends it back when it commits a transaction,
+    so that the node can detect whether the caller's rights have changed since the read.
     """
     digest = "" if request.caller is None else digest_bound_values(request.caller)
     return f"Raftdoc-Rights: {digest}\r\n" if digest else ""

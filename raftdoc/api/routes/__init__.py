@@ -3,7 +3,8 @@
 To add a route, write its handler as a method of the resource's class, and decorate it with an `Operation`, such as
 `@GET(...)`. Put new schemas into the module's SCHEMAS, and new query parameters into its PARAMETERS. The router, the
 header and privilege checks, and `/openapi.json` are derived from these. A new resource also needs a line in
-`table.RESOURCES`. A write that a restore or a copy sends also needs its id in `request_fields.FENCED_OPERATIONS`.
+`table.RESOURCES`. If the restore or copy tool will call a new write route, add the route's operation id to
+`request_fields.FENCED_OPERATIONS`, which lists the routes that accept the id of a restore attempt.
 
 The resources:
 
@@ -53,7 +54,7 @@ Where to find the logic for:
 - the id generated for a document that has none: `generated_ids`
 - which lines of a batch share a command: `batch.BatchRoutes._group_puts`
 - how an NDJSON list fetches its next page, and how it ends: `queries.QueryRoutes._stream_find_ndjson`
-- how far a find is sorted ahead: `page_cursors.estimate_rows_to_sort`
+- how many rows a find sorts in advance for its later pages: `page_cursors.estimate_rows_to_sort`
 - how often an idle feed sends a token: `feeds.IDLE_TOKEN_INTERVAL_MS`
 - whether a browser shows or saves a file: `files._format_display_headers`
 """

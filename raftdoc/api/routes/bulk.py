@@ -101,14 +101,17 @@ class InsertRoutes(Resource):
         return await maybe_await(self._create(call, item))
 
     def _build_body_parser(self, call: Call) -> Callable[[bytes], tuple[DocumentId, bytes, bool]]:
-        """Return a function that parses a body into an id, a document, and whether the database may vary the id."""
+        """Return a function that parses a request body into (id, document, may_vary_id).
+
+        `may_vary_id` lets the database alter a generated id so that it hashes to the shard that stores the document.
+        """
         key = idempotency_key(call.fields)
         identify = make_id_assigner(key, call.path, self._ids)
 
         def parse(body: bytes) -> tuple[DocumentId, bytes, bool]:
             parsed = self._parse(body)
-            # Don't vary the id if the key has no timestamp. Such a key can be reused after it expires, and must then
-            # still produce the same id.
+            # The database may not alter a generated id if the idempotency key can be reused after it expires. A repeat
+            # of the request must then get the same id again.
             return *identify(parsed, 0), parsed.id is None and (key is None or not can_be_reused(key))
 
         return parse

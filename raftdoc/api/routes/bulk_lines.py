@@ -59,9 +59,10 @@ def parse_bulk_line(line: bytes, position: int, *, identify: IdAssigner, bytes_m
 def parse_write(
     verb: str, arguments: Any, position: int, *, identify: IdAssigner, bytes_max: int, level: int, byte_count: int
 ) -> BulkItem:
-    """Parse one of VERBS and its arguments, whose size is `byte_count`, for the cluster version `level`.
+    """Parse one write. `verb` is its kind, such as `update`, and `arguments` is its parsed JSON object.
 
-    Raises the same errors as `parse_bulk_line`.
+    `byte_count` is the size of the arguments, and `level` is the cluster version. Invalid input raises the same errors
+    as in `parse_bulk_line`.
     """
     if not isinstance(arguments, dict):
         raise invalid_field_error(verb, "an object", arguments)

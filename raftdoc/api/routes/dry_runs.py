@@ -1,8 +1,8 @@
 """POST to a collection's `/dry-run`: runs an update or a deletion as a read, and returns the writes that it would make.
 
-A transaction over HTTP keeps its state in the client, so that it survives the loss of a node. For a write by filter,
-the client sends the statement here with its pending writes. The client buffers the returned writes, and has the commit
-validate the statement's search like any other query. So the client never has to evaluate a filter or an update.
+A transaction over HTTP keeps its state in the client, so that it survives the loss of a node. The client cannot
+evaluate filters or updates, so it sends an update or a deletion here, together with its uncommitted writes, and buffers
+the writes that it gets back. The commit later checks that the documents which the filter selects have not changed.
 """
 
 from __future__ import annotations
@@ -103,8 +103,8 @@ class DryRunRoutes(Resource):
             page, cursor = await self._queries.find_page(call, read)
             found = [*page.documents]
         if call.read_set and plan.spec.own_filter is not None and request.caller and request.caller.rights.bindings:
-            # Safety: remove the grants' conditions from the read set that the caller receives. They contain the results
-            # of lookups, which the caller may have no right to read.
+            # Safety: the response lists the filters that the search used (the read set). Remove the conditions that the
+            # caller's grants added to them, because these can contain looked-up data that the caller may not read.
             granted = plan.spec.grant_conditions
             call.read_set = [(each, _drop_conditions(filter, granted)) for each, filter in call.read_set]
         if cursor is not None and not found:
@@ -143,14 +143,15 @@ def _build_search_body(plan: UpdatePlan, search: JsonObject) -> JsonObject:
     if "exact_filter" in body and "exact_filter" in search:
         search = search | {"exact_filter": {"$and": [body["exact_filter"], search["exact_filter"]]}}
     if plan.spec.own_filter is not None:
-        # Send an empty list of pending writes, so that the read's snapshot token covers every shard. A write filter may
-        # confine the search to one shard, but the commit checks the caller's own filter on all shards.
+        # The caller's grants may narrow the search to one shard, but the commit checks the caller's original filter on
+        # all shards, so it needs a log position for each. Setting `pending`, even to an empty list, makes the read
+        # return a position for every shard.
         body["pending"] = []
     return body | search
 
 
 def _drop_conditions(filter: Any, dropped: Any) -> JsonObject:
-    """Widen `filter` by removing the operands of the `$and` filter `dropped` from it, also from nested `$and`s."""
+    """Return `filter` without the conditions that are listed in `dropped["$and"]`. Nested `$and`s are searched too."""
     if filter in dropped["$and"]:
         return {}
     if filter.keys() != {"$and"}:
@@ -164,7 +165,10 @@ def _compute_in_steps(plan: UpdatePlan, found: list[bytes]) -> ReadSteps[Compute
 
 
 def _format_writes(collection: str, plan: UpdatePlan, effects: list[DocumentEffect], level: int) -> list[JsonObject]:
-    """Convert `effects` to transaction writes. They are valid if the documents are still unchanged at the commit."""
+    """Convert each changed document in `effects` to a write that the client can send with its commit.
+
+    The writes are correct only if nobody else changes these documents before the commit.
+    """
     operators = _build_operator_fields(plan, effects[0], level) if effects else None
     writes = []
     for id, _, before, after in effects:
@@ -184,10 +188,10 @@ def _format_writes(collection: str, plan: UpdatePlan, effects: list[DocumentEffe
 
 
 def _build_operator_fields(plan: UpdatePlan, first: DocumentEffect, level: int) -> JsonObject | None:
-    """Return the fields of a write that reapplies the update operators at the commit, or None to send whole documents.
+    """Return the fields of an `update` write with the original operators, or None to send the new documents instead.
 
-    Operators are usually far smaller than their documents. They also give `$currentDate` the time of the commit, which
-    validators and grants may require.
+    Operators are preferred because they are usually far smaller than the documents. They are evaluated again at the
+    commit, so `$currentDate` gets the commit's time, which a validator or a grant may require.
     """
     spec = plan.spec
     filter = spec.filter if spec.own_filter is None else spec.own_filter

@@ -361,7 +361,7 @@ class FileRoutes(Resource):
         key = idempotency_key(call.fields)
         if key is None:
             return None
-        # Called only to reject an invalid Idempotency-Scope header before the body is read.
+        # `is_key_fresh` raises if the Idempotency-Scope header is invalid. Call it now, before the body is read.
         is_key_fresh(call.fields)
 
         def build_idempotency(sha256: bytes) -> Idempotency:

@@ -108,8 +108,8 @@ class LiveRoutes(Resource):
         ),
     )
     async def follow_queries(self, call: Call) -> Reply:
-        # Attach the cancellation now. The stream keeps this request object, so it would not see a cancellation that is
-        # attached later, when an administrator cancels the request.
+        # Create the `Cancellation` now instead of when an administrator cancels the request. Requests are immutable, so
+        # the stream, which keeps this request object, would never see one that is added later.
         call.request = request = call.request._replace(cancellation=call.request.cancellation or Cancellation())
         database = validate_database_name(call.parameters[0])
         queries, tags = await self._parser.parse(

@@ -111,7 +111,7 @@ Q = TypeVar("Q")
 T = TypeVar("T")
 CURSOR_SCOPE_FIELDS: Final = ("filter", "sort", "projection", "hint")
 DRY_RUN_ID: Final = "dry_run_statement"
-"""The operation id of the route in `dry_runs`. A dry run's search is always treated as a transaction's read."""
+"""The operation id of the `/dry-run` route. Its search for documents is always treated as a read in a transaction."""
 READ_SET_COMMANDS: Final = frozenset({"find", "aggregate"})
 AT_DESCRIPTION: Final = "A snapshot of the database, or a time within its history. The response is as of that state."
 _PREFERS_READ_SET: Final = re.compile(r"(?:^|,)\s*read-set\s*(?:,|$)", re.IGNORECASE)

@@ -232,18 +232,20 @@ class TransactionRoutes(Resource):
             raise
 
     def _mark_changed_rights(self, call: Call, checked: list[TransactionCheck]) -> list[TransactionCheck]:
-        """Mark the checks' rights as unknown if the caller's claims or lookup results may have changed since the reads.
+        """If the caller's rights may have changed since the transaction's reads, flag that in each commit check.
 
-        Safety: a query under the old rights may have seen documents that the row filter hides now, so its check cannot
-        use that filter.
+        Safety: a check normally ignores changes to documents that the caller's row filter hides. But the filter depends
+        on token claims and lookups, and a query may have seen such documents under the old values. A flagged check does
+        not use the row filter.
         """
         if (caller := call.request.caller) is None:
             return checked
         if sent := _PREFERS_RIGHTS.search(call.header(b"prefer")):
             has_changed = sent[1] != digest_bound_values(caller)
         else:
-            # The client sent no digest, so assume a change, but only in an unsharded database. With shards, a check
-            # without the row filter would fail on every retry if the query has not read all shards.
+            # The client sent no digest of its rights, so assume that they have changed. Don't assume that in a sharded
+            # database: the row filter may have confined the query to one shard, and a check that ignores the filter
+            # would then fail on every retry.
             record = self._database.record_of(call.parameters[0])
             has_changed = bool(caller.rights.bindings) and record is not None and not record.parts
         return (
@@ -339,7 +341,10 @@ def read_pending(value: Any, *, bytes_max: int, level: int) -> bytes:
 
 
 def read_at(value: Any) -> tuple[tuple[GroupId, Index], ...] | int:
-    """Parse a query's `at`, and return a snapshot or an operation time. A time includes its whole millisecond.
+    """Parse a query's `at` option: a snapshot token, or a timestamp.
+
+    For a token, return the log index of each group. For a timestamp, return the last operation time within its
+    millisecond, so that the query sees every write of that millisecond.
 
     Raises:
         InvalidRequest: the value is neither.

@@ -237,7 +237,7 @@ def parse_statement(
     atomic: bool = False,
     is_random: bool = False,
 ) -> UpdateSpec:
-    """Parse the statement in a request body. The caller has already rejected fields that the endpoint lacks.
+    """Parse the update or deletion in a request body. Unsupported fields must already have been rejected.
 
     Raises:
         InvalidRequest: a field is missing, or contradicts another.

@@ -83,10 +83,11 @@ def read_folder(folder: Path) -> list[MigrationFile]:
 
 
 def match_records(files: Sequence[MigrationFile], records: Records) -> dict[str, str]:
-    """Map the name of each file that has a record to the record's id, which is the name under which it first ran.
+    """Map the name of each file that has run to the id of its record, which is the name under which it first ran.
 
-    A file may have been renamed since, edited, or both. Each record is matched with at most one file, trying the keys
-    of `_list_keys` in order. So a second file with the same content counts as a new migration.
+    A file may have been renamed or edited since. So files are matched first by name and checksum together, then by
+    checksum, and last by name. Each record is matched with at most one file, so a second file with the same content
+    counts as a new migration.
 
     Raises:
         MigrationFailed: a new file has the name under which a different file has run.
@@ -106,7 +107,10 @@ def match_records(files: Sequence[MigrationFile], records: Records) -> dict[str,
 
 
 def compare(files: Sequence[MigrationFile], records: Records) -> list[MigrationStatus]:
-    """Return the status of each migration that has a file or a record, in order, under its current file name."""
+    """Return the status of each migration in the folder or in the database, ordered by number.
+
+    A migration whose file was renamed is listed under the new name.
+    """
     matches = match_records(files, records)
     statuses = {file.name: MigrationStatus(file.name, "due") for file in files}
     files_by_id = {matches[file.name]: file for file in files if file.name in matches}
@@ -124,11 +128,13 @@ def compare(files: Sequence[MigrationFile], records: Records) -> list[MigrationS
 
 
 def select_due(folder: Path, files: Sequence[MigrationFile], records: Records) -> list[MigrationFile]:
-    """Return the files to run. A finished record may lack a file, because a newer program may have run it.
+    """Return the migration files that still have to run.
+
+    A finished migration need not have a file, because a newer version of the program may have run it.
 
     Raises:
-        MigrationFailed: a file that has run was changed, an unfinished one is missing, or one that is due is a copy or
-            cannot run in its order.
+        MigrationFailed: a file was changed after it ran, or the file of an unfinished migration is missing, or a new
+            file duplicates another file or is not numbered above the migrations that have run.
     """
     for id, record in records.items():
         if "is_undoing" in record:

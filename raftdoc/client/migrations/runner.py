@@ -64,8 +64,8 @@ async def migrate_async(
     patience_s = lease_s
     while True:
         records = await _read_records(internal)
-        # If a migration is unfinished, take the lease even if no file is due. That is the only way to learn whether the
-        # migration has failed, or a newer version of the program is still running it.
+        # If a migration is unfinished, take the lease even if this program has no file to run. Only by waiting for the
+        # lease can we learn whether that migration has failed or is still running in a newer program.
         is_settled = all("finished_ms" in each and "is_undoing" not in each for each in records.values())
         if is_settled and not select_due(folder, files, records):
             break
@@ -99,9 +99,10 @@ def list_due(database: Database, folder: Folder) -> list[str]:
 
 
 def mark_migration(database: Database, folder: Folder, name: str, state: Literal["done", "due"]) -> None:
-    """Record a migration as run or as not run, without running or undoing it. Waits for any active runner.
+    """Record a migration as run or as not run, without running or undoing it. First wait for any running migration.
 
-    `done` also accepts the current content of a changed file. After `due`, the file runs from its first line.
+    Marking an edited file as `done` accepts its new content. A file that is marked as `due` will run again from its
+    start.
 
     Raises:
         MigrationFailed: neither the folder nor the database has a migration of that name.
@@ -122,8 +123,8 @@ async def _mark(database: AsyncDatabase, folder: Path, name: str, state: str) ->
         if state == "done":
             record = _prepare_record(records.get(id), file)
             await store_record(lease, {"finished_ms": _now_ms(), "checksum": "", **record, "marked_ms": _now_ms()})
-        # Discard the steps before deleting the record. Otherwise a crash in between would leave steps that the next run
-        # replays.
+        # Delete the migration's recorded steps before its record. In the other order, a crash in between would leave
+        # old steps, and the next run would reuse their results instead of starting afresh.
         await Journal(lease, id).discard_steps()
         if state == "due" and id in records:
             await lease.commit(lambda transaction: transaction[RECORDS_COLLECTION].delete(id))
@@ -146,19 +147,20 @@ async def _delete_steps(database: AsyncDatabase, migration: str) -> None:
 
 
 async def _run_file(file: MigrationFile, id: str, database: AsyncDatabase, lease: Lease, report: Report) -> None:
-    """Run or resume a file. `id` identifies its record and steps, and differs from its name if it was renamed."""
+    """Run or resume a migration. `id` is the file's name at its first run, under which its progress is stored."""
     report(f"{file.name}: running")
     plain = _with_plain_json(database)
     hold = await place_hold(plain)
-    # Send a label only if the database has a hold or keeps history, because a node of release 0.6.0 rejects labels.
+    # Label the migration's writes only if the database retains them, for an undo (`hold`) or as history. Otherwise the
+    # cluster may still have nodes of release 0.6.0, which reject labels.
     label = build_label(id) if hold or ((await plain.info()).get("changes") or {}).get("history") else None
-    # Label the lease's handle too: most writes of a migration commit in the lease's transactions.
+    # Most of the migration's writes are committed through `lease.database`, so that handle needs the label.
     lease.database = lease.database.with_options(label=label)
     stored = await lease.commit(lambda transaction: transaction[RECORDS_COLLECTION].get(id))
     record, journal = _prepare_record(stored, file), Journal(lease, id)
     if not hold:
-        # Disable the undo. Without a hold, this run's changes are not retained, so an undo would revert only an earlier
-        # run's changes.
+        # The database will not retain this run's changes, so disable the undo. It could revert only the changes of an
+        # earlier, interrupted run.
         record.pop("undo", None)
     elif stored is None:
         record["undo"] = hold | {"before": "{}"}
@@ -191,7 +193,10 @@ async def _run_file(file: MigrationFile, id: str, database: AsyncDatabase, lease
 
 
 def _prepare_record(stored: Document | None, file: MigrationFile | None) -> Document:
-    """Return a new record, or a copy of `stored` without its failure, with the checksum of `file` if that is given."""
+    """Return the record to store for a migration: a new one, or a copy of `stored` with any failure cleared.
+
+    If `file` is given, the record gets that file's checksum.
+    """
     record = {
         field: value for field, value in (stored or {}).items() if field not in ("error", "failed_ms", "is_undoing")
     }

@@ -34,12 +34,16 @@ Result: TypeAlias = dict[str, Any]
 """A response as the journal stores it: `status`, and either `body` and `etag`, or `problem`."""
 
 CHUNK_S: Final = 0.1
-"""The target duration of one transaction (chunk) of a backfill, not counting the fixed cost of its round trips.
+"""The target duration of one chunk of a backfill, not counting network round trips.
 
-After each chunk, the backfill pauses for as long as the chunk took.
+A backfill is a migration's update or deletion of many documents. It runs in chunks, each of which is one transaction,
+and pauses after each chunk for as long as the chunk took.
 """
 CHUNK_OVERHEAD_FACTOR: Final = 4
-"""A chunk's fixed cost, as a multiple of an empty transaction's duration: 3 for its round trips, plus 1 for jitter."""
+"""The time that a chunk spends on network round trips, as a multiple of the duration of an empty transaction.
+
+The round trips take about 3 times that duration, and 1 is added for jitter.
+"""
 CHUNK_DOCUMENTS_FIRST: Final = 16
 CHUNK_DOCUMENTS_MAX: Final = 1000
 _COUNTS: Final = ("matched", "modified", "deleted")
@@ -231,8 +235,8 @@ class StepSender:
                 return Record("begun", totals | {"last_id": ids[-1]})
             return Record("done", _build_result(totals | {"upserted_id": result["upserted_id"]}))
 
-        # The search for ids must return them in binary order, so it cannot use a collation. If the filter needs a
-        # collation, list all ids, and let each chunk's transaction apply the filter.
+        # Ids must be listed in binary order, so the query that lists them cannot use a collation. If the request's
+        # filter needs a collation, list all ids, and let each chunk's transaction apply the filter.
         filter = {} if "collation" in request or await self._has_collation(collection) else request["filter"]
         while True:
             ids = await self._find_next_ids(collection, filter, progress, limit)
@@ -258,8 +262,8 @@ class StepSender:
             await asyncio.sleep(took_s)
             overhead_s = 0.0
             if took_s >= CHUNK_S:
-                # Measure the fixed cost again by timing an empty transaction, because latency changes during a long
-                # backfill.
+                # The chunk was slow, but network latency may be the cause. Estimate the latency by timing a transaction
+                # that changes no documents.
                 started_s = loop.time()
                 await self.journal.store(step, record)
                 overhead_s = CHUNK_OVERHEAD_FACTOR * (loop.time() - started_s)

@@ -1,7 +1,7 @@
 """What the record of a migration stores under `undo`, so that `raftdoc migrate --undo` can revert it.
 
-The old documents are in the change log, under a hold. The log does not store old options and indexes, so the record
-stores them for each collection whose definition the migration changes.
+The database's change log retains the old versions of the documents that a migration changes. It does not store a
+collection's old options and indexes (its *definition*), so the record stores each definition that a migration changes.
 """
 
 from __future__ import annotations
@@ -19,7 +19,10 @@ from raftdoc.client.values import Document
 from raftdoc.limits import LABEL_CHARACTERS_MAX, MIB
 
 DEFINITIONS_BYTES_MAX: Final = MIB
-"""The size limit of the saved definitions, which must fit in one record. A migration that exceeds it has no undo."""
+"""The size limit for the saved options and indexes of collections, which must fit in the migration's record.
+
+A migration that exceeds the limit cannot be undone.
+"""
 
 
 def build_label(id: str) -> str:
@@ -27,7 +30,10 @@ def build_label(id: str) -> str:
 
 
 async def place_hold(database: AsyncDatabase) -> Document | None:
-    """Make the database retain migrations' changes for a week. Return the hold, or None if it is rejected."""
+    """Ask the database to retain the changes of migrations for a week, so that they can be undone.
+
+    Return the database's description of this retention (the *hold*), or None if it rejects the request.
+    """
     try:
         info = (await database._change({"changes": {"hold": True}}, database=database.name)).json_object()
     except Refused as error:
@@ -52,22 +58,26 @@ async def read_definition(database: AsyncDatabase, name: str) -> Document | None
 
 
 class DefinitionRecorder:
-    """Saves the definitions of the collections that a migration changes in its `record`, which is updated in place.
+    """Saves the options and indexes of each collection that a migration alters, so that an undo can restore them.
 
-    Definitions are stored as JSON strings, because their field names can be operators.
+    They are added to the migration's `record` as JSON strings, because they can have field names that begin with `$`,
+    which a stored document cannot.
     """
 
     def __init__(self, database: AsyncDatabase, record: Document, store: Callable[[], Awaitable[None]]) -> None:
         self._database, self._record, self._store = database, record, store
 
     async def save_before(self, name: str) -> None:
-        """Store the definition of a collection, before the migration first changes it."""
+        """Save a collection's options and indexes, unless they are already saved. Call this before changing them."""
         if "undo" in self._record and name not in (before := orjson.loads(self._record["undo"]["before"])):
             await self._add("before", before, [name])
             await self._store()
 
     async def add_after(self, side: str = "after") -> None:
-        """Save the current definitions under `side` (`after` or `at_failure`), so an undo can detect later changes."""
+        """Save the current options and indexes of the altered collections, so that an undo can detect later changes.
+
+        `side` is the key to store them under: `after` if the migration has finished, or `at_failure` if it has failed.
+        """
         if "undo" in self._record:
             await self._add(side, {}, [*orjson.loads(self._record["undo"]["before"])])
 

@@ -1,4 +1,4 @@
-"""Performs the lines of a bulk within a transaction, and returns the results that the bulk would have had.
+"""Runs the operations of a bulk write inside a transaction, and returns the results that the bulk write would return.
 
 Documents are plain JSON here. The results have no revisions, because those are known only after the commit.
 """
@@ -60,7 +60,11 @@ class CollectionWrites:
         return {"status": 200 if is_found else 201, "_id": id}
 
     async def _write_if_matches(self, kind: str, fields: Document) -> bool:
-        """Run a conditional write as a write by filter, so that an unmet condition does not fail the transaction."""
+        """Run a write on one id that has a condition, and return whether the document matched.
+
+        It is sent as a write by filter, which simply matches nothing if the condition is false. A conditional write by
+        id would fail the whole transaction.
+        """
         named = {"_id": fields["_id"]}
         request = {name: value for name, value in fields.items() if name not in ("_id", "if_match")}
         request |= {"filter": fields["filter"] | named, "exact_filter": named}

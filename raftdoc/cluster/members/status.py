@@ -81,7 +81,7 @@ class StatusReporter:
         self.cluster_id = cluster_id
         self._releases = releases
         self._was_catalog_ready = False
-        """Whether the catalog was ready at the last readiness check."""
+        """Whether this node's replica of the catalog was caught up at the last readiness check."""
         self.unready_processes: Sequence[str] = ()
         """On a node that runs several processes: the processes that its supervisor is still waiting for."""
         defaults = {PUBLIC_LIMIT_NAMES.get(name, name.lower()): int(getattr(limits, name)) for name in REPORTED_LIMITS}
@@ -180,8 +180,9 @@ class StatusReporter:
         if reported is None or core.commit_index == 0:
             return f"group {group} has not learned from its leader how far it is"
         lag = max(reported, core.commit_index) - replica.machine.applied_index
-        # To become ready, a node must have applied the whole catalog, because one missing entry can make it reject a
-        # valid login. Once ready, it tolerates a lag, because every catalog change causes a brief one.
+        # To become ready, a node must have applied the whole catalog log, because one missing entry can make it reject
+        # a valid login. A node that is already ready may lag a little, or every catalog change would briefly make it
+        # unready.
         lag_max = READY_LAG_ENTRIES_MAX if group != CATALOG_GROUP or self._was_catalog_ready else 0
         is_behind = lag > lag_max or core.is_blocked_by_full_disk(reported)
         return f"group {group} has {lag} entries to apply" if is_behind else ""

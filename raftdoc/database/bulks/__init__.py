@@ -1,12 +1,14 @@
-"""Bulks: inserts, replacements, updates and deletions by id, many in one request. A bulk passes these modules in order.
+"""Bulks: inserts, replacements, updates and deletions by id, many in one request.
+
+A bulk passes through these modules in order:
 
     kinds           the two kinds of bulk: inserts, and mixed operations
-    interrupted     continues a bulk that the switch of a split has interrupted
+    interrupted     continues a bulk on the new shards if the database was resharded in the middle of it
     sharded         sends each shard its documents
     cross_shard     commits an atomic or ordered bulk across shards in transactions
     sizes           estimates the size of the documents that such a transaction changes
     one_group       sends a bulk to one group, in chunks
-    chunks_ahead    sends chunks early, if writes cross regions
+    chunks_ahead    sends the next chunks without waiting, to hide the latency between regions
     earlier_chunks  finds the chunks that an earlier attempt has applied
 
 Where to find the logic for:

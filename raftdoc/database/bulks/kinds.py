@@ -1,8 +1,8 @@
 """The two kinds of bulk, `InsertBulk` and `OperationBulk`, and their results.
 
-Both kinds go through one pipeline: `bulks.interrupted` continues a bulk across a split, `bulks.sharded`
-divides it among the shards, and `bulks.one_group` sends it to one group in chunks. A kind only decides how a chunk
-is encoded, and how the outcome is decoded.
+Both kinds go through one pipeline: `bulks.interrupted` continues a bulk write that resharding has interrupted,
+`bulks.sharded` divides it among the shards, and `bulks.one_group` sends it to one Raft group in chunks. The two classes
+only decide how a chunk is encoded, and how the outcome is decoded.
 """
 
 from __future__ import annotations

@@ -25,9 +25,9 @@ Invariants, each covered by a test:
 5. The initial snapshot of the documents pins no state. Instead it keeps a watermark, ordered by collection and id. Each
    batch reads one state and reports the changes at or below the watermark, then the next documents above it. So each
    document is reported once, followed by all of its later changes. Deletions above the watermark are also reported,
-   because a reader that resumes from an older token may already have those documents. So is a move from another shard,
-   as a `leave`. Collections are ordered by their ids, so a rename moves no document across the watermark
-   (`token.rank_collection`).
+   because a reader that resumes from an older token may already have those documents. A document that moves here from
+   another shard is reported as a `leave` for the same reason. Collections are ordered by their ids, so a rename moves
+   no document across the watermark (`token.rank_collection`).
 6. No events are queued for a reader. A waiting reader receives the new events when it is woken. A stalled reader holds
    at most one batch.
 7. New entries are read once for all waiting readers, and each filter is evaluated once, however many readers use it.

@@ -86,7 +86,10 @@ class ChangeFeedEvent(NamedTuple):
     paths: bytes = b""
     """See `LoggedChange.paths`."""
     history: tuple[Sequence[Any], int | None] | None = None
-    """The change's `LoggedChange.author` and `atomic_command`, or None if it was logged without history."""
+    """Who made the change, and the number of its command within the log entry if that command was atomic.
+
+    None if the database kept no history at the time.
+    """
 
     @property
     def byte_count(self) -> int:
@@ -190,11 +193,12 @@ def read_batch(
     head_start: SplitHeadStart | None = None,
     departing: Container[tuple[str, bytes]] = (),
 ) -> Generator[EventBatch | None, None, None]:
-    """Yield None at pause points, then the batch that follows `start`, which is empty if there is nothing new.
+    """Yield None at pause points, and finally the batch of events after `start`. It is empty if nothing is new.
 
-    `documents` is required during the initial scan. The scan skips the documents that `head_start` covers, but reports
-    their changes. It pauses before a `departing` document, because its new shard may already have reported a later
-    version.
+    `documents` is required while the feed is still sending the existing documents (the initial scan). `head_start`
+    tells which documents were already sent before a shard split: the scan skips them, but their changes are reported.
+    `departing` holds the documents that a transaction is moving to another shard. The batch ends before such a
+    document, because the other shard may already have reported a newer version of it.
 
     Raises:
         Compacted: the changes after `start` are no longer retained.
@@ -342,8 +346,8 @@ class _BatchBuilder:
             key = rank_collection(watermark, change.collection, change.collection_id), change.id_key
             is_to_come = key > watermark and not self._was_reported(*key, change.document)
         if is_to_come and change.is_arrival and operation in ("update", "replace"):
-            # Safety: report the move as a `leave`. The reader may have the document from the old shard, and this
-            # shard's initial scan will send it again.
+            # The document has moved here from another shard, and this shard's initial scan has yet to send it. Safety:
+            # the reader may already have a copy from the old shard, so a `leave` tells it to drop that copy.
             operation = "leave"
         if operation is not None and (not is_to_come or operation in OPERATIONS_ABOVE_WATERMARK):
             self._append_event(build_event(change, operation, scope, watermark))

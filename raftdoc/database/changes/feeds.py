@@ -322,8 +322,9 @@ class FeedService:
             if not await self._wait_for_position(replica, reached, until_ns, deadline_ns):
                 return EventBatch((), reached)
             if scope.subject.is_held:
-                # A feed of held changes has a fixed end, so it never waits. Its token omits the time of the last
-                # change, which the log could not confirm later.
+                # This feed reads the migration changes that are retained for an undo. It has a fixed end, so it never
+                # waits. The returned position omits the time of the last change, because the ordinary log may not have
+                # that change, and so could not verify the time when the reader resumes.
                 batch = await self._read_from_log(replica, scope, reached, deadline_ns)
                 return EventBatch(batch.events, FeedPosition(batch.reached.position))
             await self._ensure_change_log(replica, scope, deadline_ns)

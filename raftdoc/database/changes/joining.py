@@ -1,8 +1,9 @@
 """Merges the feeds of the primary shard and all other shards into one feed. No I/O.
 
-Each group reports its changes in log order. There are two ordering rules between groups. The primary shard decides
-changes to collections, and each shard applies them a little later. The shard then logs an `align` record with the
-primary shard's index that it has caught up to. The merged order is:
+Each group reports its changes in log order. There are two ordering rules between groups.
+
+First, a collection is dropped or renamed on the primary shard, and each other shard applies that a little later. The
+shard then logs an `align` record, which says how far it has applied the primary shard's log. The merged order is:
 
     1. the shard's changes before its `align`
     2. the primary shard's `drop`
@@ -11,8 +12,10 @@ primary shard's index that it has caught up to. The merged order is:
 So a `drop` is held back until every shard has reported its changes to the collection, and a shard's changes to a new
 collection of the same name are held back until the `drop`. The same applies to a `rename`.
 
-Second, a shard logs a `follow` record before it gets an id from another shard. Its later changes are held back until
-that shard's earlier ones are reported. All other events are reported as soon as they are known, oldest first.
+Second, before shard B stores a document whose id was last on shard A, B logs a `follow` record. B's later changes are
+held back until A's earlier changes are reported, so that the changes of one id stay in order.
+
+All other events are reported as soon as they are known, oldest first.
 """
 
 from __future__ import annotations
@@ -59,7 +62,7 @@ class _GroupMergeState:
         self.aligned = feed_batch.aligned
 
     def has_passed(self, index: Index) -> bool:
-        """Return whether all of this group's events up to `index` have been merged, or lie after the feed's end."""
+        """Return whether this group has no more events to report at or before the log index `index`."""
         if self.events:
             return self.events[0].reached.position > entry_end_position(index)
         return self.aligned == INDEX_AFTER_ALL or self.end.position >= entry_end_position(index)
@@ -139,9 +142,9 @@ def merge_batches(
         return None if shards[number].has_passed(Index(index)) else shards[number]
 
     def has_caught_up(shard: _GroupMergeState, index: Index) -> bool:
-        # If `shard` is waiting for another shard, check that other shard instead. If the other shard is past its
-        # alignment, the `follow` marker was logged after the drop, and holding the drop back for `shard` would
-        # deadlock.
+        # A drop on the primary shard, at `index`, waits until every shard has reported its earlier changes. If `shard`
+        # is itself waiting for another shard, ask that shard instead. If that shard has caught up, the wait of `shard`
+        # began after the drop, so making the drop wait for `shard` would deadlock.
         other = find_awaited(shard)
         return shard.has_caught_up_to(index) if other is None else has_caught_up(other, index)
 

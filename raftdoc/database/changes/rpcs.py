@@ -21,7 +21,7 @@ GroupBaseline: TypeAlias = tuple[Index, int, Index, dict[str, str] | None]
 
 
 def _encode_batch(found: FeedBatch) -> MsgpackValue:
-    # Omit the `history` field if it is empty, because release 0.6.0 does not know it.
+    # Omit an event's last field, `history`, if it is empty, because nodes of release 0.6.0 cannot decode it.
     events = [event if event.history else event[:-1] for event in found.batch.events]
     return found.epoch, (events, found.batch.reached), *found[2:]
 
@@ -36,7 +36,7 @@ def _decode_batch(value: MsgpackValue) -> FeedBatch:
 
 def _encode_feed_arguments(arguments: Sequence[Any]) -> MsgpackValue:
     scope, *rest = arguments
-    # Omit the `history` field if it is empty, because release 0.6.0 does not know it.
+    # Omit the last field, `is_held`, if it is false, because nodes of release 0.6.0 cannot decode it.
     return scope.subject if scope.subject.is_held else scope.subject[:-1], *rest
 
 
@@ -69,5 +69,5 @@ FOLLOW_ALIGNED: Final[RpcKind[FeedBatch | None]] = RpcKind(
     decode_arguments=_decode_feed_arguments,
     is_patient=True,
 )
-"""Like FOLLOW, for a feed that reads only this shard: see `changes.keyed`."""
+"""Like FOLLOW, but for a feed whose filter names one shard key value, and which therefore reads only one shard."""
 FEED_BASELINE: Final[RpcKind[GroupBaseline]] = RpcKind("feed_baseline", passthrough, passthrough)

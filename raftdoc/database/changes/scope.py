@@ -57,8 +57,8 @@ class FeedScopeParameters(NamedTuple):
     with_old: bool = False
     """Whether events include the old document, if the change log has it."""
     shard_count: int = 0
-    """The database's shard count if this feed reads one group of a sharded database, or 0 if the database is not
-    sharded. If nonzero, the feed also reports `align` and `follow` records.
+    """The database's number of shards, or 0 if it is not sharded. If nonzero, the feed also reports the internal
+    `align` and `follow` records, which are needed to merge the shards' feeds in the right order.
     """
     until: tuple[tuple[GroupId, Index], ...] = ()
     """The index in each group at which the feed ends, taken from an earlier response. Empty
@@ -78,7 +78,7 @@ class FeedScopeParameters(NamedTuple):
     Unlike `filter`, this renames no operation. It is for a reader that filters the events itself.
     """
     is_held: bool = False
-    """Whether the feed reports only the changes that a hold retains: see `statemachine.changes.hold`."""
+    """Whether the feed reports only the changes of migrations, which the log retains for `migrate --undo`."""
 
 
 class FeedScope:
@@ -209,7 +209,10 @@ class FeedScope:
         return operation if operation == "delete" else "leave"
 
     def _reports_move(self, tag: MoveTag) -> bool:
-        """Return whether this shard reports a move: the new shard does, unless the feed is confined to one shard."""
+        """Return whether this shard reports the move of a document between shards, which both shards log.
+
+        Normally the destination shard reports it. If the feed reads only one shard, that shard does.
+        """
         if tag.role == MoveRole.REMOVED or not (count := self.subject.shard_count):
             return tag.role != MoveRole.REMOVED
         sole = self.find_sole_shard(tag.shard_key, count)

@@ -1,7 +1,8 @@
 """Reads and changes the settings of a database's change log.
 
 In a sharded database, each group has its own change log. A settings change is written to the primary shard, which
-stores its idempotency key, and is then propagated to the other shards, including the retired ones.
+stores its idempotency key, and is then propagated to the other shards. These include the retired shards, which
+resharding has replaced but which still hold old changes.
 """
 
 from __future__ import annotations
@@ -51,7 +52,10 @@ class ChangeLogSettings:
         )
 
     async def hold(self, request: Request, database: str) -> Outcome:
-        """Begin or extend the hold in every group. This is idempotent, so it needs no idempotency key."""
+        """Make every group retain the changes of migrations for `migrate --undo`, or extend that retention.
+
+        Repeating this is harmless, so it needs no idempotency key.
+        """
         record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
         command = commands.set_changes(ChangesAction.HOLD)
 
@@ -96,11 +100,15 @@ class ChangeLogSettings:
         return outcome
 
     async def _propagate_to_retired_shards(self, request: Request, record: DatabaseRecord) -> None:
-        """Apply the retention to the retired shards too, so that their old changes do not outlast an erasure."""
+        """Apply the change log's retention to the old shards that resharding has replaced.
+
+        They would otherwise keep deleted documents in their logs after a user has shortened the retention.
+        """
         layouts = [each for each in record.resharding.layouts if each.keep_ms and not each.is_forgotten]
         if not (shards := [shard for layout in layouts for shard in layout.parts]):
             return
-        # Safety: read the current settings instead of using the request's, which may be a late retry of old settings.
+        # Safety: propagate the primary shard's current settings, not those in the request. The request may be a late
+        # retry, whose settings have been replaced since.
         own = self._dispatcher.internal_subrequest(request)
         info = await self._dispatcher.dispatch_to_group(record.group, CHANGE_LOG_INFO, own, record.name)
         action = ChangesAction.KEEP if info.always else ChangesAction.STOP

@@ -1,8 +1,9 @@
 """The history of one document: its changes with their authors, newest first.
 
 The change log is indexed by document, so a page never examines the changes of other documents. The versions can be in
-any group that has held the document, including retired groups. All groups are queried, because a miss costs only one
-seek. Their pages are merged by revision, which grows across groups without the help of a clock.
+any group that has stored the document, including old shards that resharding has replaced. All groups are queried,
+because a miss costs only one seek. The results are merged by revision: a document's revision keeps increasing when the
+document moves to another group, so no clock is needed.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ from raftdoc.statemachine.commands.authors import Author
 from raftdoc.statemachine.operation_time import operation_time_to_ms
 
 PAGE_BYTES: Final = MIB
-"""The size limit of a page. The version that reaches it is the page's last."""
+"""A page ends as soon as its versions reach this total size, so the last version may exceed the limit."""
 
 
 class VersionQuery(NamedTuple):
@@ -46,14 +47,18 @@ class VersionQuery(NamedTuple):
     """The caller's row filter as JSON, or `null`. Only the versions that match it are returned."""
     limit: int
     collection_id: int = 0
-    """The collection's id, or 0 until the primary shard has looked it up. Using the id lets history survive renames."""
+    """The collection's id, or 0 until the primary shard has looked it up. Changes are found by this id instead of by
+    name, so that those from before a rename are included.
+    """
 
 
 class Version(NamedTuple):
     revision: int
     position: int
     text: bytes
-    """The version as JSON. Empty if the caller may not see it, and it only marks the end of a group's page."""
+    """The version as JSON. Empty for a placeholder, which only records how far the search got among changes that the
+    caller may not see.
+    """
     collection: str
     """The name that the collection had at the time of the change."""
 
@@ -63,15 +68,15 @@ class GroupVersions(NamedTuple):
     is_complete: bool
     collection_id: int
     first_history: int
-    """See `ChangeLog.first_history`."""
+    """The position in the group's change log at which history was turned on, or 0 if history is off."""
     layout: int
-    """The current shard layout. Meaningful only in the primary shard's response."""
+    """A number that increases each time the database is resharded. Only the primary shard's value is used."""
 
 
 class VersionPage(NamedTuple):
     versions: list[bytes]
     before: dict[GroupId, int] | None
-    """The position in each group below which the next page continues, or None after the last page."""
+    """For each group, the log position before which the next page starts. None if this is the last page."""
 
 
 VERSIONS: Final[RpcKind[GroupVersions]] = RpcKind(
@@ -110,7 +115,8 @@ class DocumentHistory:
 
         async def read(group: GroupId) -> GroupVersions:
             is_retired = group != record.group and group not in record.parts
-            # Use a subrequest for a retired group, so that the group does not appear in the session's token.
+            # A retired group is an old shard that resharding has replaced. Query it with a separate request, so that
+            # its log index is not added to the token that the client sends with later reads.
             sender = request.subrequest() if is_retired else request
             arguments = query, before.get(group, UNBOUNDED), is_retired
             return await self._dispatcher.dispatch_to_group(group, VERSIONS, sender, database, *arguments)
@@ -122,14 +128,15 @@ class DocumentHistory:
             raise build_no_history_error(database)
         query, shards = query._replace(collection_id=primary.collection_id), [*record.parts]
         for layout in record.resharding.layouts:
-            # Skip the layouts that ended before history was last turned on, because a gap follows their versions.
+            # Each layout is a set of old shards that resharding has replaced. Skip those replaced before history was
+            # last turned on, because the changes between their versions and the newer ones are missing.
             if not layout.is_forgotten and entry_end_position(layout.ends[0]) > primary.first_history:
                 shards += layout.parts
         pages = dict(zip([record.group, *shards], [primary, *await fan_out(map(read, shards))], strict=True))
 
         def may_read(name: str) -> bool:
-            # Safety: versions from before a rename need the right to read the old name. A rename exposes the current
-            # documents, but not data that was removed from them earlier.
+            # Safety: to see versions from before a rename, the caller needs the right to read the collection's old
+            # name. Rights on the new name must not reveal data that was removed before the rename.
             return name == query.collection or can_read_all(request, database, name)
 
         return _merge_pages(pages, before, query.limit, may_read)
@@ -137,7 +144,7 @@ class DocumentHistory:
     async def read_here(
         self, request: Request, database: str, query: VersionQuery, before: int, is_retired: bool
     ) -> GroupVersions:
-        """Return one group's versions below a position."""
+        """Return a page of the document's versions from this node's replica, older than the log position `before`."""
         assert request.shard is not None, database
         replica: Replica = await (
             self._router.read_barrier(request.shard, request.deadline_ns)
@@ -167,11 +174,11 @@ def build_no_history_error(database: str) -> Conflict:
 def _describe_versions(
     changes: Iterator[LoggedChange], query: VersionQuery, empty: GroupVersions, first_hash: int | None
 ) -> Iterator[GroupVersions | None]:
-    """Build one group's page. Yield None after each change as a pause, and finally the page."""
+    """Build one group's page of versions. Yield None after each change so that the caller can pause, then the page."""
     scope = FeedScope(FeedScopeParameters(filter=decode_json(query.row_filter)))
     versions, page_bytes, examined_bytes = list[Version](), 0, 0
     for count, change in enumerate(changes):
-        # Report a move only from the new shard, although both shards log it.
+        # When a document moves between shards, both shards log the change. Report only the destination's record.
         operation = None if change.move and not change.is_arrival else scope.operation_of(change)
         if operation is not None and (len(versions) == query.limit or page_bytes >= PAGE_BYTES):
             yield empty._replace(versions=versions, is_complete=False)
@@ -188,11 +195,16 @@ def _describe_versions(
 def describe_write(
     first_hash: int | None, position: int, time_ms: int, atomic_command: int | None, over_groups: bytes
 ) -> dict[str, Any]:
-    """Describe the write that made a change. `first_hash` is None for the primary shard or an unsharded database."""
+    """Return the `id`, `time_ms` and `atomic` fields that describe the write which made a change.
+
+    `first_hash` identifies the shard by the start of its hash range. It is None for the primary shard and for an
+    unsharded database.
+    """
     transaction, commit_time = decode_transaction_tag(over_groups)
     place = position if atomic_command is None else f"{position >> REVISION_ORDINAL_BITS}.{atomic_command}"
     return {
-        # The id includes the time, because shards of different layouts can have the same `first_hash`.
+        # The id includes the time, because an old shard and the shard that replaced it can have the same `first_hash`
+        # and the same log positions.
         "id": transaction.hex() or f"{'home' if first_hash is None else first_hash}:{time_ms}:{place}",
         "time_ms": operation_time_to_ms(commit_time) or time_ms,
         "atomic": bool(transaction) or atomic_command is not None,
@@ -200,8 +212,8 @@ def describe_write(
 
 
 def _describe_change(change: LoggedChange, operation: str, first_hash: int | None) -> bytes:
-    # Safety: omit the old document of an `enter` and the new one of a `leave`. They are outside the reader's row
-    # filter.
+    # Safety: `enter` means that the old document was hidden from the reader by its row filter, and `leave` that the new
+    # document is. Omit the hidden one.
     old = None if operation == "enter" else change.old
     new = None if operation == "leave" else change.document
     user, label, is_expiry = Author(*change.author or ())

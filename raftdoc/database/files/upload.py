@@ -108,13 +108,14 @@ class FileUploader:
         check_awaited: Callable[[], None] | None = None,
         owner: RequestOwner | None = None,
     ) -> FileWriteResult:
-        """Store a new version of a file. The upload adopts the deadline of `owner`, which extends it with each piece.
+        """Store a new version of a file.
 
+        If `owner` is given, the upload uses the deadline of `owner.request`, which moves forward as data arrives.
         `check` receives the SHA-256 of the contents, and raises if it differs from the digest that the client declared.
         `check_awaited` runs before each commit attempt, and raises if the client has stopped waiting.
 
         Raises:
-            PreconditionFailed: see `FilePrecondition`.
+            PreconditionFailed: `condition` has rejected the file's current version.
             OverBudget: this node has too many uploads, or the earlier uploads are taking too long.
             DeadlineExceeded: the upload stalled for so long that it was considered abandoned.
             Conflict: the chunks were dropped during the upload.
@@ -249,7 +250,7 @@ class _Upload:
 
     @property
     def request(self) -> Request:
-        """The request with its current deadline. It is bound to the database once chunks are stored."""
+        """The upload's request, with the owner's latest deadline, which moves forward as data arrives."""
         if self._owner is None:
             return self._request
         return self._request._replace(deadline_ns=self._owner.request.deadline_ns)

@@ -494,7 +494,10 @@ class FileVersions:
                 await self._store.create_index(self.build_step_request(request), database, collection, index)
 
     async def run_with_retries(self, get_request: Callable[[], Request], act: Callable[[], Awaitable[T]]) -> T:
-        """Run an idempotent operation, retrying transient errors until the deadline, which an upload may extend."""
+        """Run the idempotent operation `act`, and retry transient errors until the request's deadline.
+
+        `get_request` is called for each retry, because an upload's deadline moves forward as data arrives.
+        """
         attempt = 0
         while True:
             try:

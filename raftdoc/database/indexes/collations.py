@@ -67,8 +67,8 @@ class IndexCollations:
             CollationTablesDiffer: the index has a collation, and the nodes would compute different keys.
             LibraryMissing: the index needs a library that a node lacks.
         """
-        # Ignore `tables` and `positional`, which a restore or a copy may send. They describe the source's entries, and
-        # this cluster builds its own.
+        # A restore or a copy may send `tables` (the ICU version) and `positional`. They describe how the source cluster
+        # built its index entries. Ignore them, because this cluster builds its own entries.
         asked = {name: value for name, value in specification.items() if name not in ("tables", "positional")}
         asked = await self._segmentation.resolve(request, database, collection, asked, pointer)
         definition = parse_index_definition(asked, pointer)

@@ -1,4 +1,7 @@
-"""The errors that end an interactive transaction. They stay on its node, where the gateway maps them to error codes."""
+"""The errors that end an interactive transaction.
+
+They are never sent between nodes: the MongoDB gateway on the transaction's node converts them to error codes.
+"""
 
 from __future__ import annotations
 
@@ -31,9 +34,10 @@ class TransactionFailed(RaftdocError):
 
 
 class translate_pending_write_errors:  # noqa: N801  # named like `contextlib.suppress`
-    """Wraps a read that applies buffered writes, and turns a failure of one of them into a WriteConflict.
+    """A context manager for a read that replays a transaction's buffered writes. A failed write raises WriteConflict.
 
-    This covers the first `write_count` writes (all of them if None), which were valid when they were buffered.
+    The first `write_count` writes (all if None) were valid when they were buffered. So if one of them fails now,
+    another client has changed the data. Errors of later writes pass through unchanged.
     """
 
     def __init__(self, write_count: int | None = None) -> None:

@@ -120,9 +120,11 @@ def compute_statements(
 ) -> ReadSteps[list[BufferedStatement]]:
     """Compute the effects of consecutive statements. Yield None at pause points, and finally the results.
 
-    Each statement sees the effects of the earlier ones. For one statement, `found` has its targets. For several, it has
-    every document that any of them matches. The results end before the first statement that fails or matches several
-    documents, because only its own search can order those. `held_count` is the number of writes already buffered.
+    Each statement sees the effects of the earlier ones. `found` has the documents that any of the statements matches,
+    and `held_count` is the number of writes that the transaction has already buffered.
+
+    With several statements, the results stop before the first one that fails or matches more than one document. The
+    caller must run that statement alone, because only its own query returns its matches in the right order.
 
     Raises:
         InvalidRequest: the only statement fails.
@@ -151,7 +153,7 @@ def compute_statements(
 def _compute_statement(
     plan: UpdatePlan, found: list[bytes], held_count: int
 ) -> Generator[None, None, BufferedStatement]:
-    """Run the step of a statement, and convert its effects to the writes of the commit."""
+    """Apply one statement to the `found` documents, and return its result and the writes to buffer for the commit."""
     change, limits = _choose_change_to_buffer(plan, found, held_count), LARGE_LIMITS
     result, effects = yield from compute_statement(
         plan, found, limits.byte_count if change is None else limits.work_bytes

@@ -50,9 +50,9 @@ INLINE_PARSE_VALUES_MAX: Final = 256
 BATCH_STATEMENTS_MAX: Final = 32
 """How many statements of a bulk share one search. Each tests all documents that the search has found."""
 BATCH_BYTES_MAX: Final = 8 * LARGE_DOCUMENT_BYTES
-"""The most bytes of documents that one search for several statements may return.
+"""The size limit for the documents that one query fetches for a batch of statements.
 
-They are tested on the event loop, which takes about 1 ms.
+The statements' filters are evaluated on these documents on the event loop, which takes about 1 ms at this size.
 """
 CHUNK_WRITES: Final = 500
 """A statement's writes are buffered and tried in chunks of this size, yielding to the loop in between."""

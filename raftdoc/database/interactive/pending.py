@@ -108,14 +108,15 @@ class TransactionReader:
         return transaction.collations[collection]
 
     def find_key(self, collection: str, filter: Filter, *, takes_any: bool) -> DocumentId | None:
-        """Return an id for `find_by_id` if a cheap filter fixes the id or a unique key. Otherwise return None.
+        """Return the id of the document that a filter selects by `_id` or by a unique index. Otherwise return None.
 
-        A read by id is cheaper than a query, and needs no change log. A unique key is used only if the caller accepts
-        any one match (`takes_any`), because more matches may appear if the index is dropped.
+        The caller can then read by id, which is cheaper than a query and needs no change log. A unique index is used
+        only if any one match will do (`takes_any`), because the index may be dropped, and more documents may then
+        match.
         """
         if not _is_decided_by_document(filter):
             return None
-        # Test `fields` first because it is cheap: `fixed_value` has to build the filter's tree.
+        # Check the cheap `filter.fields` first, because `fixed_value` has to build the filter's syntax tree.
         may_name_id = filter.fields is None or "_id" in filter.fields
         if may_name_id and (named := filter.fixed_value(ID_PATH)) is not MISSING and can_be_id(named):
             return id_from_stored_value(named)
@@ -296,7 +297,10 @@ class TransactionReader:
         return await self.prepare_read(request, collection, search.read.body)
 
     async def encode_writes(self, writes: list[TransactionWrite], *, keeps_order: bool = True) -> bytes:
-        """Encode pending writes. With `keeps_order`, a read sees the documents in their insertion order."""
+        """Encode the uncommitted writes that are sent along with a read.
+
+        With `keeps_order`, include the order of the inserts, so that the read returns new documents in that order.
+        """
         transaction = self._transaction
         # Take the write sets now, because the transaction drops them if it expires during the encoding.
         written, times_ms = transaction.written if keeps_order else {}, transaction.times_ms

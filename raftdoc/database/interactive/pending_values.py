@@ -1,7 +1,8 @@
-"""Rejects a read whose pending writes duplicate a unique value in another shard, as an unsharded database would.
+"""Detects violations of unique indexes across shards in the uncommitted writes that a transaction sends with a read.
 
-Each shard tries only its own pending writes, so it cannot see such a duplicate. A driver's transaction has already
-checked its writes (`write_checks`), but an HTTP client, which buffers its own writes, has not.
+An unsharded database rejects such a read. But each shard replays only the writes to its own documents, so it cannot see
+a duplicate in another shard. Only HTTP clients need this check: the writes of a MongoDB driver were already checked
+when the node buffered them (`write_checks`).
 """
 
 from __future__ import annotations
@@ -28,9 +29,12 @@ from raftdoc.statemachine.commands.ops import Command, decode, reencode_transact
 
 
 async def check_pending_values(store: DocumentStore, request: Request, database: str, pending: bytes) -> None:
-    """Raise the error of the first rejected write, if any collection has a unique index in several shards."""
+    """Check a transaction's uncommitted writes against the unique indexes of sharded collections.
+
+    If any write is rejected, raise the error of the earliest one.
+    """
     if request.snapshot is not None or (request.at and store.level < Feature.KEY_HOLDERS_AT):
-        # Skip the check: it could only use the current holders of the values, but the read is of an earlier state.
+        # The read is of an earlier state, but the unique indexes could only be checked as they are now. Skip the check.
         return
     indexes = {
         name: unique
@@ -51,7 +55,8 @@ async def check_pending_values(store: DocumentStore, request: Request, database:
         except RaftdocError as error:
             if (position := rejected_write_position(error)) is None:
                 raise
-            # Check again without the failed write and its successors, because an earlier write may be a duplicate too.
+            # We must report the earliest failure, and an earlier write may be a duplicate that is not found yet. So
+            # check again with only the writes before the failed one.
             fields, first = fields._replace(writes=fields.writes[:position]), error
     if first is not None:
         raise first
@@ -63,8 +68,8 @@ async def _fetch_unique_indexes(
     own = store.build_internal_request(request)
     # Try a stale read first, so that a collection without unique indexes needs no RPC.
     for step in (own._replace(consistency="stale"), own):
-        # Use only ready unique indexes. Other indexes that reject duplicates may already contain some, which a write is
-        # allowed to keep.
+        # Use only unique indexes that are fully built. An index that is still being built or made unique may contain
+        # old duplicates, and a write may leave those in place.
         indexes = await fetch_indexes(store, step, database, name)
         if not (ready := [index for index in indexes if index.unique and index.state == "ready"]):
             return None
@@ -88,7 +93,8 @@ class _ValueCheck:
         """Maps each value in `_values` to the id key of the document that has it."""
 
     async def run(self, fields: Command) -> None:
-        # Start a new batch whenever an id repeats, because a query returns only the last version of a document.
+        # Check the writes in batches, with one query per batch. Start a new batch when an id repeats, because the query
+        # would show only the last write to that document.
         batch: dict[bytes, int] = {}
         for position, (number, step) in enumerate(fields.writes):
             if fields.collections[number] == self._name:
@@ -118,7 +124,7 @@ class _ValueCheck:
                 self._owners[value] = key
 
     async def _read_documents(self, fields: Command, keys: Sequence[bytes]) -> dict[bytes, bytes]:
-        """Return the documents with the pending writes in `fields` applied.
+        """Return the documents with these id `keys`, as they would be after the uncommitted writes in `fields`.
 
         Safety: read with the caller's rights, because a duplicate key error quotes the documents' values.
         """
@@ -139,8 +145,8 @@ class _ValueCheck:
             return False
         if self._request.at:
             return True
-        # Confirm by reading the holder. Unlike the index lookup, a read waits for a committed transaction that releases
-        # the value.
+        # The index says that the document `holder` has this value, but a committed transaction that removes the value
+        # may not be applied yet. Read the document to be sure, because a read waits for such a transaction.
         own = self._store.build_internal_request(self._request)
         stored = await get_document_or_none(self._store, own, self._database, self._name, decode_id_key(holder))
         return stored is not None and value in await self._list_values(stored.body)
