@@ -323,7 +323,7 @@ def prepare_value(types: list[StoredType], value: Any) -> Any:
     """Convert the durations and ObjectIds in a stored value to the Python objects that pydantic's validators expect.
 
     Raises:
-        ValueError: the model would not write an ObjectId back as an ObjectId.
+        ValueError: the value is an ObjectId, but saving the object again would store it as another type.
     """
     if not isinstance(value, dict | list | Decimal):
         return value

@@ -348,7 +348,7 @@ class Request(FrozenRecord, frozen=True):
 
     @property
     def has_fresh_key(self) -> bool:
-        """Whether no other request or attempt can have registered the idempotency key in the primary shard.
+        """Whether the idempotency key is certain to be new, so that the primary shard has no record of it.
 
         A shard can then check the key against its own records alone.
         """

@@ -601,7 +601,7 @@ class QueryRoutes(Resource):
         return await self._build_documents_reply(call, page, cursor)
 
     async def find_page(self, call: Call, request: ReadRequest[FindQuery]) -> tuple[FindResult, str | None]:
-        """Return the page of a find that begins at its cursor, and the cursor of the next page."""
+        """Return one page of a find, starting at the request's cursor, and the cursor of the next page."""
         scope = self._cursor_scope(call, request.body, request.pending)
         query = requests.with_page_bytes(request.query, self._database.page_bytes_max)
         begin = Continuation() if request.cursor is None else self._open_cursor(scope, request.cursor)

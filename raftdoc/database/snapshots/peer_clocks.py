@@ -53,7 +53,7 @@ class PeerClocks:
         Safety: a transaction may share only an unsent round, because it needs clock readings from after it began.
         """
         self._sent: dict[int, _Round] = {}
-        """The rounds that await responses, keyed by send time. A counter could repeat after a restart of this node."""
+        """The rounds that await responses, keyed by send time, which stays unique across restarts of this node."""
         self._overdue: set[NodeId] = set()
         """The peers that have missed a round's timeout. Later rounds don't wait for them until they respond in time."""
         node.register_handler(ClockRequest, self._on_request)

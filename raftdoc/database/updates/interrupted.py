@@ -1,10 +1,13 @@
 """Continues an update or deletion by filter that is interrupted when a split switches to the new shards.
 
 Each old group processes its documents in id order, so its `ResumeState` says which documents it has handled. The new
-shards run the same change, and skip those documents. Without an idempotency key, the old groups return their progress
-in the error that ends the change. With a key, the progress is in their idempotency records, where a retry finds it too.
-The rest of the change then runs under a key that is derived from the original one. A change that runs through
-`all_shards` keeps its original key, because its records are in the primary shard, which no split replaces.
+shards run the same statement, and skip those documents. Where the progress is kept depends on the idempotency key:
+
+- Without a key, the old groups return their progress in the error that interrupts the statement.
+- With a key, the progress is in their idempotency records, where a retry finds it too. The rest of the statement runs
+  under a key that is derived from the original one.
+- A statement that runs in one id order over all shards (`all_shards`) keeps its original key. Its records are in the
+  primary shard, which no split replaces.
 """
 
 from __future__ import annotations

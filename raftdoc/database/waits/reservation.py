@@ -20,10 +20,10 @@ from raftdoc.statemachine.documents.searches import SearchReadSet
 
 HELD_DOCUMENTS_MAX: Final = 8
 LOST_DOCUMENTS_MAX: Final = 1
-"""An update that loses the race for more documents than this locks the whole collection.
+"""How many different documents other writers may take away from an update before it locks the whole collection.
 
-Locking one document would not help, because each attempt finds a different one. A single loss is tolerated, because it
-is normal for the workers of a job queue.
+If each attempt of the update finds another document, a lock on one document does not help. A single loss is tolerated,
+because it is normal for the workers of a job queue.
 """
 
 

@@ -42,8 +42,8 @@ class Hold(NamedTuple):
     since_ms: int
     """The log time since which the changes of migrations have been retained without a gap."""
     periods: tuple[tuple[int, int], ...]
-    """(change log position, expiry time) pairs, oldest first. The changes of migrations from one position to the next
-    are retained until that time.
+    """(change log position, expiry time) pairs, oldest first. Each pair covers the log up to the next pair's position.
+    The changes that migrations made in that range are retained until the pair's expiry time.
     """
 
     @property

@@ -85,7 +85,9 @@ class Route(NamedTuple):
     collection: str
     shard_key: str
     bindings: Mapping[bytes, Any]
-    """The encoded `Permit` of each id key, or None for an id that is not bound to a shard.
+    """For each id key, the encoded `Permit` that lets the chosen shard create a document with that id.
+
+    The value is None for an id that has not been assigned to a shard.
 
     The permits become invalid if the collection is recreated or the database is split.
     """

@@ -255,7 +255,7 @@ class StepApplier:
         return StepResult(OK, StepFlag.MODIFIED), shown
 
     def _to_stored(self, document: bytes) -> bytes:
-        """Return the document in the form that will be stored, so that responses and transaction locks match it."""
+        """Return the document as it will be stored. A time series sorts the members of its metadata field."""
         return sort_meta_fields(self._target, self._target.collection(self._name), document)
 
     def _write(self, id_key: bytes, document: bytes, old: bytes | None, operation: Operation = REPLACE) -> StepResult:
