@@ -157,5 +157,10 @@ def __getattr__(name: str) -> object:
         raise AttributeError(f"module 'raftdoc' has no attribute {name!r}")
     from importlib import import_module
 
+    if name == "undo":
+        from raftdoc.platform.distributions import SERVER_HINT, has_server
+
+        if not has_server():
+            raise ImportError(f"undo needs the server's packages, but {SERVER_HINT}")
     value = globals()[name] = getattr(import_module(_EXPORT_MODULES.get(name, "raftdoc.client.errors")), name)
     return value

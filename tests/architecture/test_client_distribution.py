@@ -29,8 +29,12 @@ SERVER_LIBRARIES = {"uvloop", "winloop"}
 
 USE_CLIENT = """
 import raftdoc
-for name in raftdoc.__all__:
+for name in {*raftdoc.__all__, *raftdoc._EXPORT_MODULES} - {"undo"}:
     getattr(raftdoc, name)
+try:
+    from raftdoc import undo
+except ImportError as error:
+    print(error)
 raftdoc.Client(["http://127.0.0.1:1"])["shop"]["orders"]
 try:
     raftdoc.open("data")
@@ -78,7 +82,7 @@ def test_client_without_the_server_loads_and_says_what_to_install(tmp_path: Path
         (tmp_path / library.name).symlink_to(Path(str(library.origin)).parent)
     # -S hides the installed packages.
     printed = subprocess.check_output([sys.executable, "-S", "-c", USE_CLIENT], cwd=tmp_path, text=True)
-    assert "Install raftdoc from the same repository" in printed
+    assert printed.count("Install raftdoc from the same repository") == 2
     assert not (tmp_path / "data").exists()
     command = subprocess.run([sys.executable, "-S", "-m", "raftdoc"], cwd=tmp_path, capture_output=True, check=False)
     assert (command.returncode, b"Install raftdoc from" in command.stderr) == (1, True)

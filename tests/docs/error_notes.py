@@ -55,7 +55,7 @@ NOTES = {
     "quorum_at_risk": "Without this node, a Raft group would have no live majority.",
     "change_pending": "Another node is joining or leaving, and this change must wait for it.",
     "answer_forgotten": "The write was applied under this key, but the large document of its response is gone.",
-    "compacted": "The change log no longer has the changes after the token.",
+    "compacted": "The change log does not have the changes after a token, or cannot restore the state for `at`.",
     "database_replaced": "The token is for an earlier database of this name, or for changes that the cluster has lost.",
     "precondition_failed": "`If-Match` or `If-None-Match` does not hold.",
     "too_large": "The body, a line or a batch is larger than `limit`.",
