@@ -107,7 +107,10 @@ def print_report(report: UndoReport, title: str) -> None:
     clear_line()
     names = sorted({name for name, _ in report.counts})
     rows = [(name, *[report.counts[name, operation] for operation in OPERATIONS]) for name in names]
-    print(format_table((title, "INSERTS", "UPDATES", "DELETES"), rows) if rows else "there is nothing to undo")
+    nothing = "nothing can be undone because of conflicts" if report.conflicts else "there is nothing to undo"
+    print(format_table((title, "INSERTS", "UPDATES", "DELETES"), rows) if rows else nothing)
+    if report.kept_count:
+        print(f"not undone: {format_count(report.kept_count, 'change')} of transactions that a conflict keeps whole")
     if report.conflict_count:
         print(f"{format_count(report.conflict_count, 'conflict')}:")
     for collection, id, reason in report.conflicts:

@@ -18,7 +18,7 @@ class Version:
     `leave`, when a change made the document visible or invisible to that user.
     """
     time_ms: int
-    """The time of the write, by the leader's clock."""
+    """The commit time, by the leader's clock. A read `at` this time is the first that sees the version."""
     user: str | None
     label: str | None
     expired: bool

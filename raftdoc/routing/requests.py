@@ -329,6 +329,8 @@ class Request(FrozenRecord, frozen=True):
     """The label that history records with the request's writes."""
     on_behalf_of: str = ""
     """For a request that runs with the node's own rights, the name of the user for whom it runs."""
+    is_per_document: bool = False
+    """True if the request's transactions serve a write that the caller did not ask to be atomic: see `Author`."""
 
     @property
     def author_name(self) -> str:

@@ -260,6 +260,79 @@ async def test_only_the_callers_own_undos_mark_writes_as_undone(world: InProcess
         assert await shop["orders"].get("a") == {"_id": "a", "n": 0}
 
 
+@pytest.mark.parametrize(
+    ("parts", "shard_key"), [pytest.param(1, None, marks=pytest.mark.extended), (3, None), (3, "tenant")]
+)
+async def test_only_a_write_that_its_caller_made_atomic_is_undone_whole(
+    server: HttpServer, parts: int, shard_key: str | None
+) -> None:
+    """Each write changes `n` and `m` in all documents. A later write to one `n` then conflicts with the undo."""
+    change, moving = {"$set": {"n": 1, "m": 1}}, {"$set": {"n": 1, "m": 1, "tenant": "new"}}
+    ways: dict[str, Callable[[Any], Awaitable[Any]]] = {
+        "many": lambda c: c.update_many({}, change),
+        "unique": lambda c: c.update_many({}, change | {"$inc": {"u": 100}}),
+        "one": lambda c: asyncio.gather(*[c.update_one({"u": u}, change) for u in range(len(IDS))]),
+        "bulk": lambda c: c.bulk_write([UpdateOne({"_id": id}, change) for id in IDS]),
+        "unordered": lambda c: c.bulk_write([UpdateOne({"_id": id}, change) for id in IDS], ordered=False),
+        "statements": lambda c: c.bulk_write([UpdateOne({"u": u}, change) for u in range(len(IDS))]),
+        "merge": lambda c: c.aggregate([change, {"$merge": "orders"}]),
+        "move": lambda c: asyncio.gather(*[c.patch(id, moving["$set"]) for id in IDS]),
+        "move many": lambda c: c.update_many({}, moving),
+        "move by key": lambda c: asyncio.gather(*[c.update_many({"tenant": id}, moving) for id in IDS]),
+        "atomic": lambda c: c.update_many({}, change, atomic=True),
+        "atomic move": lambda c: c.bulk_write([UpdateOne({"_id": id}, moving) for id in IDS], atomic=True),
+    }
+    async with connect_as(server) as client:
+        shop = await client.create_database("shop", {"parts": parts})
+        orders = await shop.create_collection("orders", {"shard_key": shard_key} if shard_key else None)
+        await orders.create_index({"u": 1}, unique=True)
+        await shop.keep_changes(history=True)
+        old = [{"_id": id, "tenant": id, "u": u, "n": 0, "m": 0} for u, id in enumerate(IDS)]
+        await orders.insert_many(old)
+        for label, write in ways.items():
+            await write(orders.with_options(label=label))
+            await orders.patch(IDS[2], {"n": 2})
+            written = await orders.find(sort={"_id": 1}).to_list()
+            report = await run_undo(shop, label=label, wins="later")
+            expected = (written, len(IDS)) if "atomic" in label else ([*old[:2], old[2] | {"n": 2}, *old[3:]], 0)
+            assert (await orders.find(sort={"_id": 1}).to_list(), report.kept_count) == expected, label
+            await orders.bulk_write([ReplaceOne({"_id": each["_id"]}, each) for each in old])
+        await orders.with_options(label="delete").delete_many({})
+        await orders.put(IDS[2], old[2])
+        await run_undo(shop, label="delete", wins="later")
+        assert await orders.find(sort={"_id": 1}).to_list() == old
+
+
+@pytest.mark.parametrize("shard_key", [None, pytest.param("tenant", marks=pytest.mark.extended)])
+async def test_unique_values_that_passed_between_shards_return_without_a_conflict(
+    server: HttpServer, shard_key: str | None
+) -> None:
+    async with connect_as(server) as client:
+        shop = await client.create_database("shop", {"parts": 3})
+        orders = await shop.create_collection("orders", {"shard_key": shard_key} if shard_key else None)
+        await orders.create_index({"u": 1}, unique=True)
+        await shop.keep_changes(history=True)
+        await orders.insert_many(old := [{"_id": n, "tenant": n, "u": n} for n in range(12)])
+        for atomic in (False, True):
+            await orders.with_options(label="shift").update_many({}, {"$inc": {"u": -1}}, atomic=atomic)
+            await run_undo(shop, label="shift")
+            assert await orders.find(sort={"_id": 1}).to_list() == old
+
+
+async def test_version_has_the_time_at_which_a_past_read_first_sees_it(server: HttpServer) -> None:
+    async with connect_as(server) as client:
+        shop = await client.create_database("shop", {"parts": 3})
+        await shop["orders"].insert_many([{"_id": id, "n": 0} for id in IDS])
+        await shop.keep_changes(history=True)
+        await asyncio.sleep(0.01)  # The history must begin before the first time that is read.
+        await shop["orders"].update_many({}, {"$set": {"n": 1}}, atomic=True)
+        for id in IDS:
+            (version,) = await shop["orders"].history(id)
+            moments = [datetime.fromtimestamp((version.time_ms - back) / 1000, UTC) for back in (1, 0)]
+            assert [await shop["orders"].get(id, at=at) for at in moments] == [{"_id": id, "n": n} for n in (0, 1)]
+            assert version.time_ms == version.write["time_ms"]
+
+
 @pytest.mark.parametrize("splits", [False, pytest.param(True, marks=pytest.mark.extended)])
 async def test_undo_with_shards_examines_only_its_time_range(
     world: InProcessCluster, server: HttpServer, splits: bool, monkeypatch: pytest.MonkeyPatch

@@ -21,6 +21,7 @@ from raftdoc.client import errors
 from raftdoc.client.watch import AsyncWatch, Change
 from raftdoc.testing import LocalCluster
 from raftdoc.tools.undo import runner
+from raftdoc.tools.undo.reverting import order_by_unique_values
 from raftdoc.tools.undo.selection import SelectedWrites, Selection
 from tests.cli.dev_process import wait_until
 
@@ -220,6 +221,26 @@ def test_command_shows_its_plan_and_writes_only_when_told(
     assert [*read(shop)] == ["b"]
 
 
+def test_command_counts_the_changes_that_stay_with_a_conflicting_transaction(
+    raftdoc_cluster: LocalCluster, shop: Database, capsys: pytest.CaptureFixture[str]
+) -> None:
+    commit(shop.with_options(label="script"), {id: {} for id in "abc"})
+    shop["c"].put("b", {"n": 1})
+    assert main(["undo", "--url", raftdoc_cluster.urls[0], shop.name, "--label", "script", "--wins", "later"]) == 0
+    printed = capsys.readouterr().out
+    assert "nothing can be undone" in printed
+    assert "not undone: 3 changes of transactions" in printed
+
+
+def test_earlier_undo_counts_if_it_committed_within_the_time_range_but_was_logged_after_it() -> None:
+    progress = {"_id": "progress", "writes": ["a"]}
+    write = {"id": "undo", "time_ms": 2, "atomic": True}
+    earlier = Change("insert", "", "_undo", "progress", progress, None, 3, 1, label="undo 1", write=write)
+    with closing(SelectedWrites(Selection(label="x", until_ms=2))) as selected:
+        selected.load([build_change("a", 1), earlier])
+        assert selected.count() == 0
+
+
 def test_transactions_are_undone_in_a_serial_order_however_the_feed_interleaves_their_shards() -> None:
     for seed in range(50):
         random = Random(seed)
@@ -234,6 +255,19 @@ def test_transactions_are_undone_in_a_serial_order_however_the_feed_interleaves_
             selected.load(feed)
             order = [int(write.id) for write in selected]
         assert {id: [number for number in order if id in writes[number]][::-1] for id in shards} == shards, seed
+
+
+def test_order_by_unique_values_keeps_a_valid_sequence_and_the_order_of_each_document() -> None:
+    for seed in range(200):
+        random, changes = Random(seed), []
+        held = {bytes([n]): {bytes([n])} for n in range(4)}
+        for key in random.choices([*held], k=10):
+            free = [bytes([n]) for n in range(6) if all(bytes([n]) not in each for each in held.values())]
+            changes.append((key, held[key], new := set(random.sample(free, random.randint(0, 1)))))
+            held[key] = new
+        assert order_by_unique_values(changes) == [*range(10)], seed
+        changes.sort(key=lambda change: change[0])
+        assert sorted(order_by_unique_values(changes), key=lambda index: changes[index][0]) == [*range(10)], seed
 
 
 def test_writes_of_different_shards_are_undone_newest_first() -> None:

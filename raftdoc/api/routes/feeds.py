@@ -550,11 +550,11 @@ def _parse_time_ms(text: str, parameter: str) -> int:
 def _format_history(event: ChangeFeedEvent) -> bytes:
     """Return the additional JSON fields of a change event in a database that keeps history."""
     assert event.history is not None
-    (user, label, _), command = Author(*event.history[0]), event.history[1]
+    author, command = Author(*event.history[0]), event.history[1]
     first_hash = event.reached.first_hash if isinstance(event.reached, ShardedFeedPosition) else None
-    write = describe_write(first_hash, event.reached.position, event.time_ms, command, event.over_groups)
-    fields = {name: value for name, value in (("user", user), ("label", label), ("write", write)) if value}
-    return b"," + orjson.dumps(fields)[1:-1]
+    write = describe_write(first_hash, event.reached.position, event.time_ms, author, command, event.over_groups)
+    fields = {"user": author.user, "label": author.label, "write": write}
+    return b"," + orjson.dumps({name: value for name, value in fields.items() if value})[1:-1]
 
 
 def _format_waits_for(result: FeedBatch) -> bytes:

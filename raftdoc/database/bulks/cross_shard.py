@@ -91,7 +91,7 @@ class CrossShardBulks:
         for position, chunk in enumerate(chunks):
             key, left, number = chunk_key(request.idempotency, position, whole), chunk, 0
             while left:
-                subrequest = request.fork()._replace(idempotency=key)
+                subrequest = request.fork()._replace(idempotency=key, is_per_document=True)
                 try:
                     request.check_not_cancelled()
                     send = partial(self._write_chunk, subrequest, bulk, left)

@@ -193,7 +193,7 @@ def _describe_versions(
 
 
 def describe_write(
-    first_hash: int | None, position: int, time_ms: int, atomic_command: int | None, over_groups: bytes
+    first_hash: int | None, position: int, time_ms: int, author: Author, atomic_command: int | None, over_groups: bytes
 ) -> dict[str, Any]:
     """Return the `id`, `time_ms` and `atomic` fields that describe the write which made a change.
 
@@ -201,6 +201,8 @@ def describe_write(
     unsharded database.
     """
     transaction, commit_time = decode_transaction_tag(over_groups)
+    if author.is_per_document:
+        transaction, atomic_command = b"", None
     place = position if atomic_command is None else f"{position >> REVISION_ORDINAL_BITS}.{atomic_command}"
     return {
         # The id includes the time, because an old shard and the shard that replaced it can have the same `first_hash`
@@ -216,11 +218,13 @@ def _describe_change(change: LoggedChange, operation: str, first_hash: int | Non
     # document is. Omit the hidden one.
     old = None if operation == "enter" else change.old
     new = None if operation == "leave" else change.document
-    user, label, is_expiry = Author(*change.author or ())
-    fields = {"op": operation, "time_ms": change.time_ms, "user": user, "label": label, "expired": is_expiry}
-    fields["write"] = describe_write(
-        first_hash, change.position, change.time_ms, change.atomic_command, change.over_groups
+    author = Author(*change.author or ())
+    write = describe_write(
+        first_hash, change.position, change.time_ms, author, change.atomic_command, change.over_groups
     )
+    # Use the commit time, from which past reads see the change. A shard logs its part of a transaction later.
+    fields = {"op": operation, "time_ms": write["time_ms"], "user": author.user, "label": author.label}
+    fields |= {"expired": author.is_expiry, "write": write}
     if old is not None and new is not None:
         fields["difference"] = [*compare_fields(decode_json(old), decode_json(new))]
     text = encode_json({name: value for name, value in fields.items() if value or name == "difference"})[:-1]

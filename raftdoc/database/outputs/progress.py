@@ -246,7 +246,7 @@ class OutputProgress:
         written = self.written + write_count
         # Do not treat the key as fresh, even if the client generated it for this request: another attempt may write in
         # other shards.
-        subrequest = self.build_step_request()._replace(idempotency=key)
+        subrequest = self.build_step_request()._replace(idempotency=key, is_per_document=self._output.name == "$merge")
         answer = {"place": sort_key.hex(), "written": written, "attempt": self._attempt}
         try:
             is_replayed = await commit(subrequest, encode_json(answer | notes))

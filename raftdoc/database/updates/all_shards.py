@@ -364,7 +364,7 @@ class _Task(UpdateTask):
         skipped = [STALE for _ in takewhile(lambda step: step[2] == IMPOSSIBLE_REVISION, reversed(steps))]
         scale = min(2 * self._search.scale, SCALE_MAX)
         while True:
-            request = self.loop.request.fork()._replace(idempotency=key)
+            request = self.loop.request.fork()._replace(idempotency=key, is_per_document=not self.plan.spec.atomic)
             outcome = await self._service.transactions.commit(
                 request,
                 database,

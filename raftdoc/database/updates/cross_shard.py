@@ -426,7 +426,7 @@ class CrossShardUpdate:
             if not decision.checks and not decision.writes:
                 return await self._record(None if decision.target_id is None else encode_target(decision.target_id))
             outcome = await self._service.transactions.commit(
-                self._loop.request,
+                self._loop.request._replace(is_per_document=True),
                 self._database,
                 decision.checks,
                 decision.writes,

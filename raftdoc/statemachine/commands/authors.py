@@ -23,13 +23,16 @@ class Author(NamedTuple):
     label: str = ""
     """A free-form string that the caller has chosen."""
     is_expiry: bool = False
+    is_per_document: bool = False
+    """True if the write is a transaction only for internal reasons. History then treats each change as one write."""
 
 
 EXPIRY_AUTHOR: Final = Author(is_expiry=True)
 
 
-def wrap_with_author(command: bytes, user: str, label: str) -> bytes:
+def wrap_with_author(command: bytes, user: str, label: str, *, is_per_document: bool = False) -> bytes:
     """Wrap a command with its author. Outcome: that of the inner command."""
     level = max(command[LEVEL_OFFSET], Feature.HISTORY)
-    encoded: bytes = msgpack.packb((Op.AUTHORED.number, level, request_of(command), (user, label), command))
+    author = Author(user, label, is_per_document=True) if is_per_document else (user, label)
+    encoded: bytes = msgpack.packb((Op.AUTHORED.number, level, request_of(command), author, command))
     return encoded

@@ -24,6 +24,7 @@ from raftdoc.statemachine.changes.retention import EARLY_COMMIT_META_NAME
 from raftdoc.statemachine.changes.times import record_commit
 from raftdoc.statemachine.changes.undo import TRANSACTIONS
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
+from raftdoc.statemachine.commands.authors import Author
 from raftdoc.statemachine.commands.bindings import ShardPosition
 from raftdoc.statemachine.commands.inspection import list_named_steps, unwrap_fence, unwrap_guard
 from raftdoc.statemachine.commands.ops import TRANSACTION_OPS, Command, decode
@@ -133,6 +134,8 @@ def prepare_if_moving(target: DatabaseSlice, command: Command) -> Outcome:
     if not outcome.is_ok or not (leaving := list_leaving(target, strays)):
         return outcome
     outcome = outcome._replace(violations=staged.violations)
+    if staged.author and not staged.is_atomic:
+        staged.author = Author(*staged.author)._replace(is_per_document=True)
     _undo_writes(target, savepoint)
     departures, fields = find_departures(target, leaving, written), decode(unwrap_guard(unwrap_fence(command.inner)))
     vote: dict[str, Any] = {"results": (), "collections": {}, "outcome": tuple(outcome)}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Container
+from contextlib import suppress
 from functools import cache
 from typing import Any
 
@@ -59,6 +60,15 @@ class Obstacles:
             # Add the hidden index that makes ids unique under the collection's collation.
             indexes.append({"name": "_id_", "fields": {"_id": 1}, "unique": True, "collation": collation})
         return [_UniqueIndex(each) for each in indexes if each.get("unique") or each.get("prepare_unique")]
+
+    def list_unique_values(self, collection: str, document: Document | None) -> set[bytes]:
+        """Return a document's keys in all unique indexes, each prefixed with the name of its index."""
+        values = set[bytes]()
+        for index in self._list_indexes(collection):
+            # `find` reports a document that cannot be indexed.
+            with suppress(NotIndexable):
+                values |= {index.name.encode() + b"\0" + key for key in index.build_entries(document)}
+        return values
 
     def find(self, collection: str, before: Document | None, after: Document | None) -> str | None:
         """Return why a document cannot be changed from `before` to `after` even by force, or None if it can."""

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections import deque
+from collections.abc import Mapping, Sequence, Set
+from itertools import islice
 from typing import Any, NamedTuple
 
 from raftdoc.client.values import Document
@@ -30,6 +32,10 @@ class SelectedWrite(NamedTuple):
     changes: list[SelectedChange]
     """The write's changes, newest first."""
 
+    def keep(self, conflicts: list[UndoConflict]) -> Inverse:
+        """Return the inverse that reverts nothing of this write, because of `conflicts`."""
+        return Inverse([], conflicts, len(self.changes) if self.is_atomic else 0)
+
 
 class UndoConflict(NamedTuple):
     collection: str
@@ -41,6 +47,8 @@ class Inverse(NamedTuple):
     steps: list[tuple[SelectedChange, Document | None, Document | None]]
     """Each change to revert, with the document before and after reverting it."""
     conflicts: list[UndoConflict]
+    kept_count: int = 0
+    """The number of changes, if the write is atomic and stays whole."""
 
 
 def invert(write: SelectedWrite, present: Mapping[bytes, Document | None], *, overwrites: bool) -> Inverse:
@@ -57,7 +65,36 @@ def invert(write: SelectedWrite, present: Mapping[bytes, Document | None], *, ov
         if encode_json(after) != encode_json(before):
             inverse.steps.append((change, before, after))
             documents[change.key] = after
-    return inverse._replace(steps=[]) if inverse.conflicts and write.is_atomic and not overwrites else inverse
+    return write.keep(inverse.conflicts) if inverse.conflicts and write.is_atomic and not overwrites else inverse
+
+
+def order_by_unique_values(changes: Sequence[tuple[bytes, Set[bytes], Set[bytes]]]) -> list[int]:
+    """Return the indexes of `changes` in an order in which each unique value is released before it is taken again.
+
+    A change is its document's key, and the document's unique values before and after it. The changes of one document
+    keep their order, and so does a sequence that is valid already.
+    """
+    pending, held = dict[bytes, deque[int]](), set[bytes]()
+    for index, (key, old, _) in enumerate(changes):
+        if key not in pending:
+            held |= old
+        pending.setdefault(key, deque()).append(index)
+    order, waiting = list[int](), dict[bytes, list[int]]()
+    for newest in range(len(changes)):
+        ready = [newest]
+        while ready:
+            key, old, new = changes[index := ready.pop()]
+            if index > newest or not pending[key] or pending[key][0] != index:
+                continue
+            if blocking := (new - old) & held:
+                waiting.setdefault(min(blocking), []).append(index)
+                continue
+            order.append(pending[key].popleft())
+            held -= old
+            held |= new
+            ready += islice(pending[key], 1)
+            ready += [each for value in sorted(old - new) for each in waiting.pop(value, ())]
+    return order + sorted([index for indexes in pending.values() for index in indexes])
 
 
 def _revert_change(

@@ -69,12 +69,15 @@ class UndoReport:
     conflict_count: int = 0
     conflicts: list[UndoConflict] = field(default_factory=list)
     """The first 1,000 conflicts."""
+    kept_count: int = 0
+    """The number of changes that are not reverted because their transaction has a conflict, and so stays whole."""
 
     def add(self, inverse: Inverse) -> None:
         for change, _, _ in inverse.steps:
             operation = "insert" if change.old is None else "delete" if change.new is None else "update"
             self.counts[change.collection, operation] += 1
         self.conflict_count += len(inverse.conflicts)
+        self.kept_count += inverse.kept_count
         self.conflicts += inverse.conflicts[: LISTED_CONFLICTS_MAX - len(self.conflicts)]
 
 
@@ -153,13 +156,15 @@ class Undo:
         self._progress = database[UNDO_COLLECTION].get(PROGRESS_ID)
         end = database.snapshot() if selection.until_ms is None else format_time(selection.until_ms)
         user = database._portal.run(_read_user(database._inner))
+        obstacles = Obstacles(database, self._writes)
         self._writes.load(
             database.watch(resume_after=start, previous=True, until=end),
             complete_ms=complete_ms,
             read_versions=partial(_read_versions, database),
             is_trusted=lambda author: author == user,
+            list_unique_values=obstacles.list_unique_values,
         )
-        return self._plan_writes(Obstacles(database, self._writes), show)
+        return self._plan_writes(obstacles, show)
 
     def plan_held(self, dropped_indexes: Container[tuple[str, str]], show: Progress) -> UndoReport:
         """Plan the undo of a migration, from the changes that the log retains for `migrate --undo`.
@@ -172,10 +177,11 @@ class Undo:
         watch = partial(AsyncWatch[Document], inner._caller, inner.name, build_path("dbs", inner.name), inner._options)
         end = database.snapshot()
         held = partial(watch, filter=None, snapshot=False, resume_after="start", previous=True, until=end, held=True)
+        obstacles = Obstacles(database, self._writes, dropped_indexes)
         # Unlike `plan`, trust the lists of undone writes from all users. A user who could forge such a list could just
         # as well edit the migration's record.
-        self._writes.load(Watch(database._portal, held))
-        return self._plan_writes(Obstacles(database, self._writes, dropped_indexes), show)
+        self._writes.load(Watch(database._portal, held), list_unique_values=obstacles.list_unique_values)
+        return self._plan_writes(obstacles, show)
 
     def _plan_writes(self, obstacles: Obstacles, show: Progress) -> UndoReport:
         database, writes, done, total = self._database, self._writes, 0, self._writes.count()
@@ -183,7 +189,9 @@ class Undo:
             stored = _read_documents(database, batch)
             for write in batch:
                 present = {each.key: writes.get_planned(each.key, stored[each.key]) for each in write.changes}
-                inverse = self._check_obstacles(obstacles, invert(write, present, overwrites=self._wins == "undo"))
+                inverse = invert(write, present, overwrites=self._wins == "undo")
+                if blocked := self._plan_steps(obstacles, inverse):
+                    inverse = write.keep([*inverse.conflicts, blocked])
                 self._planned.add(inverse)
                 if inverse.conflicts and not inverse.steps:
                     writes.deselect(write.id)
@@ -191,16 +199,16 @@ class Undo:
             show(done := done + len(batch), total)
         return self._planned
 
-    def _check_obstacles(self, obstacles: Obstacles, inverse: Inverse) -> Inverse:
+    def _plan_steps(self, obstacles: Obstacles, inverse: Inverse) -> UndoConflict | None:
         """Add the steps that revert one write to the plan. If any step is impossible, return a conflict instead."""
         writes = self._writes
         for count, (change, before, after) in enumerate(inverse.steps):
             if reason := obstacles.find(change.collection, before, after):
                 for earlier, document, _ in reversed(inverse.steps[:count]):
                     writes.set_planned(earlier.key, document)
-                return Inverse([], [*inverse.conflicts, UndoConflict(change.collection, change.id, reason)])
+                return UndoConflict(change.collection, change.id, reason)
             writes.set_planned(change.key, after)
-        return inverse
+        return None
 
     def apply(self, show: Progress = lambda *_: None) -> UndoReport:
         """Revert the planned writes. Without `wins`, raise UndoConflicts on any conflict, even a new one."""
@@ -239,7 +247,7 @@ class Undo:
                 self._commit(batch[len(batch) // 2 :])
                 return
             first = batch[0].changes[0]
-            inverses = [Inverse([], [UndoConflict(first.collection, first.id, error.detail)])]
+            inverses = [batch[0].keep([UndoConflict(first.collection, first.id, error.detail)])]
             self.check_decided(UndoReport(self.label, Counter(), 1, inverses[0].conflicts))
         for inverse in inverses:
             self._report.add(inverse)

@@ -9,7 +9,7 @@ import math
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import UTC, datetime
-from itertools import islice, takewhile
+from itertools import groupby, islice, takewhile
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import orjson
@@ -22,10 +22,12 @@ from raftdoc.client.watch import Change
 from raftdoc.document import id_key, parse_id
 from raftdoc.document.differences import compare_fields
 from raftdoc.query.filters.filter import parse_filter
-from raftdoc.tools.undo.reverting import SelectedChange, SelectedWrite
+from raftdoc.tools.undo.reverting import SelectedChange, SelectedWrite, order_by_unique_values
 
 VersionReader: TypeAlias = Callable[[Sequence[tuple[str, Any]]], Sequence[Iterator[Version]]]
 """Takes (collection, id) pairs, and returns the versions of each of those documents, newest first."""
+UniqueValueLister: TypeAlias = Callable[[str, Document | None], set[bytes]]
+"""Takes a collection and a document, and returns the document's keys in the unique indexes."""
 CONCURRENT_HISTORIES: Final = 32
 """How many documents' histories are read concurrently. Reading them in turn would cost a round trip each."""
 
@@ -44,6 +46,10 @@ _SCHEMA: Final = """
     create table changes (number integer primary key, write, key, collection, paths, is_matched, versions, time_ms);
     create index changes_by_write on changes (write);
     create index changes_by_key on changes (key, number);
+    -- The changes that `_order_simultaneous_changes` has moved, each with the number whose place it takes.
+    create table reordered (number integer primary key, place);
+    create view ordered as
+        select *, coalesce(place, number) as position from changes left join reordered using (number);
     -- The selected writes. `rank` is their place in the undo, and null until it is known.
     create table selected (write primary key, is_atomic, rank);
     create index selected_by_rank on selected (rank);
@@ -110,6 +116,7 @@ class SelectedWrites:
         complete_ms: int = 0,
         read_versions: VersionReader | None = None,
         is_trusted: Callable[[str | None], bool] = lambda _: True,
+        list_unique_values: UniqueValueLister = lambda *_: set(),
     ) -> None:
         """Read a change feed, and store the selected writes in the order in which to undo them.
 
@@ -126,7 +133,8 @@ class SelectedWrites:
         """
         selection, gap_ms, removed = self._selection, None, dict[str, int]()
         for number, change in enumerate(changes):
-            is_in_range = selection.includes_time(change.write["time_ms"] if change.write else change.time_ms)
+            commit_ms = change.write["time_ms"] if change.write else change.time_ms
+            is_in_range = selection.includes_time(commit_ms)
             if change.write is None and is_in_range and selection.since_ms is not None:
                 gap_ms = max(change.time_ms, gap_ms or 0)
             is_candidate = change.write is not None and is_in_range and selection.includes_author(change)
@@ -136,7 +144,7 @@ class SelectedWrites:
                 removed[change.collection] = number
             elif change.collection not in (UNDO_COLLECTION, *IGNORED_COLLECTIONS):
                 self._add_change(number, change, is_candidate=is_candidate)
-            elif change.collection == UNDO_COLLECTION and change.time_ms <= selection.last_ms:
+            elif change.collection == UNDO_COLLECTION and commit_ms <= selection.last_ms:
                 self._add_undo(number, change)
             elif change.collection == STEPS_COLLECTION and change.write and _is_chunk_record(change.document):
                 self._run("insert or ignore into chunks values (?)", (change.write["id"],))
@@ -155,6 +163,7 @@ class SelectedWrites:
             if self._run(query, (collection, number)).fetchone():
                 raise _build_removal_error(collection)
         self._record_touched("write not in (select write from selected union all select write from cancelled)")
+        self._order_simultaneous_changes(list_unique_values)
         self._rank_writes()
 
     def _finish_selection(self, complete_ms: int, read_later: VersionReader | None) -> None:
@@ -242,6 +251,24 @@ class SelectedWrites:
             "delete from selected where write in (select write from cancelled where is_undone or not ?)", (has_label,)
         )
 
+    def _order_simultaneous_changes(self, list_values: UniqueValueLister) -> None:
+        """Order the changes of one commit time by the unique values that pass between their documents.
+
+        The feed does not order the shards' parts of a transaction, and a wrong order would find such a value taken.
+        """
+        query = """
+            select time_ms, collection, number, key, versions from changes join selected using (write)
+            where versions is not null order by 1, 2, 3
+        """
+        for (_, collection), rows in groupby(self._run(query), lambda row: row[:2]):
+            numbers, changes = [], []
+            for _, _, number, key, versions in rows:
+                _, old, new = orjson.loads(versions)
+                numbers.append(number)
+                changes.append((key, list_values(collection, old), list_values(collection, new)))
+            moves = zip([numbers[index] for index in order_by_unique_values(changes)], numbers, strict=True)
+            self._tables.executemany("insert into reordered values (?, ?)", [(a, b) for a, b in moves if a != b])
+
     def _rank_writes(self) -> None:
         """Order the writes for the undo: a write is reverted only after all later writes to the same documents.
 
@@ -258,7 +285,7 @@ class SelectedWrites:
             where own.write = ? and later.write != own.write and later.rank is null limit 1
         """
         is_unranked, rank = "select 1 from selected where write = ? and rank is null", 0
-        for (newest,) in self._run("select write from changes order by time_ms desc, number desc"):
+        for (newest,) in self._run("select write from ordered order by time_ms desc, position desc"):
             waiting = [newest] if self._run(is_unranked, (newest,)).fetchone() else []
             while waiting:
                 if later := self._run(find_later, waiting[-1:]).fetchone():
@@ -273,9 +300,11 @@ class SelectedWrites:
     def __iter__(self) -> Iterator[SelectedWrite]:
         """Yield the selected writes in the order in which they have to be undone."""
         rank, find_next = 0, "select write, is_atomic, rank from selected where rank > ? order by rank limit 1"
+        query = (
+            "select number, key, collection, is_matched, versions from ordered where write = ? order by position desc"
+        )
         while found := self._run(find_next, (rank,)).fetchone():
             write, is_atomic, rank = found
-            query = "select number, key, collection, is_matched, versions from changes where write = ? order by 1 desc"
             changes = []
             for number, key, collection, is_matched, versions in self._run(query, (write,)).fetchall():
                 if versions is None:

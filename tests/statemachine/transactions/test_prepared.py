@@ -25,7 +25,7 @@ from raftdoc.statemachine.changes.log import LoggedChange, decode_transaction_ta
 from raftdoc.statemachine.changes.retention import load_log
 from raftdoc.statemachine.changes.times import ChangeTimeline, find_logged_ms
 from raftdoc.statemachine.commands import ChangesAction, ParticipantShare
-from raftdoc.statemachine.commands.authors import wrap_with_author
+from raftdoc.statemachine.commands.authors import Author, wrap_with_author
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.digest import recompute_digest
 from raftdoc.statemachine.documents import update_steps
@@ -557,7 +557,8 @@ def test_with_history_a_change_has_the_commit_time_and_the_log_knows_its_delay(r
     runner.run_one(wrap_with_author(prepare_command(), "", ""), time_ms=2000)
     runner.run_one(commands.finish(T, is_committed=first_operation_time_at(commit_ms)), time_ms=9000)
     (change,) = read_logged_changes(runner)
-    assert describe_write(0, change.position, change.time_ms, None, change.over_groups)["time_ms"] == commit_ms
+    write = describe_write(0, change.position, change.time_ms, Author(), None, change.over_groups)
+    assert write["time_ms"] == commit_ms
     assert change.time_ms == runner.machine.log_time_ms == max(commit_ms, 9000)
     assert find_logged_ms(runner.machine.change_log, commit_ms) >= change.time_ms
 
