@@ -17,9 +17,10 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from contextlib import closing
+from contextlib import aclosing, closing
 from datetime import datetime
 from functools import partial
+from time import monotonic
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, TypeVar, cast, overload
 
 from raftdoc.client.collection import AsyncCollection
@@ -214,6 +215,23 @@ class Watch(Generic[DocumentT]):
             for change in changes:
                 self._change_count += 1
                 yield change
+
+    def _read_ahead(self, batch_s: float) -> Iterator[Change[DocumentT]]:
+        """Iterate a feed that ends, with one thread switch per `batch_s` of reading. This does not advance `token`."""
+
+        async def read_batches() -> AsyncGenerator[list[Change[DocumentT]], None]:
+            batch, stop_s = [], monotonic() + batch_s
+            async with aclosing(self._inner._changes_and_errors()) as changes:
+                async for change in changes:
+                    batch.append(change)
+                    if monotonic() >= stop_s:
+                        yield batch
+                        batch, stop_s = [], monotonic() + batch_s
+            yield batch
+
+        with closing(_iter_stream(self._portal, read_batches())) as batches:
+            for batch in batches:
+                yield from batch
 
 
 def _iter_stream(portal: Portal, items: AsyncGenerator[T, None]) -> Generator[T, None, None]:

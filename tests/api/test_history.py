@@ -22,6 +22,7 @@ from raftdoc.client.client import AsyncClient
 from raftdoc.client.database import AsyncDatabase
 from raftdoc.client.migrations.runner import call_with_database, migrate_async
 from raftdoc.client.options import ClientOptions
+from raftdoc.client.transaction_run import TransactionRun
 from raftdoc.database import history
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
@@ -317,6 +318,19 @@ async def test_unique_values_that_passed_between_shards_return_without_a_conflic
             await orders.with_options(label="shift").update_many({}, {"$inc": {"u": -1}}, atomic=atomic)
             await run_undo(shop, label="shift")
             assert await orders.find(sort={"_id": 1}).to_list() == old
+
+
+async def test_transactions_of_an_undo_take_no_snapshot(server: HttpServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A snapshot of busy shards pauses all writers."""
+    async with connect_as(server) as client:
+        shop = await client.create_database("shop", {"parts": 3})
+        await shop.keep_changes(history=True)
+        orders = await shop.create_collection("orders", {"shard_key": "tenant"})
+        await orders.with_options(label="script").insert_many([{"_id": n, "tenant": n} for n in range(200)])
+        take, taken = TransactionRun.take_snapshot, list[Any]()
+        monkeypatch.setattr(TransactionRun, "take_snapshot", lambda *given: taken.append(given) or take(*given))
+        assert (await run_undo(shop, label="script")).counts.total() == 200
+        assert not taken
 
 
 async def test_version_has_the_time_at_which_a_past_read_first_sees_it(server: HttpServer) -> None:

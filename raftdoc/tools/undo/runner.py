@@ -49,6 +49,8 @@ _Page: TypeAlias = tuple[list[Version], str | None]
 BATCH_CHANGES: Final = 100
 """The undo commits a transaction once it has this many changes or BATCH_BYTES, to block other writers only briefly."""
 BATCH_BYTES: Final = MIB
+FEED_BATCH_S: Final = 0.01
+"""How long the feed is read between two thread switches. Unlike a count, a time also bounds the size of a batch."""
 LISTED_CONFLICTS_MAX: Final = 1000
 TIMEOUT_S: Final = 60.0
 FIRST_PAGE_VERSIONS: Final = 4
@@ -158,7 +160,7 @@ class Undo:
         user = database._portal.run(_read_user(database._inner))
         obstacles = Obstacles(database, self._writes)
         self._writes.load(
-            database.watch(resume_after=start, previous=True, until=end),
+            database.watch(resume_after=start, previous=True, until=end)._read_ahead(FEED_BATCH_S),
             complete_ms=complete_ms,
             read_versions=partial(_read_versions, database),
             is_trusted=lambda author: author == user,
@@ -180,7 +182,8 @@ class Undo:
         obstacles = Obstacles(database, self._writes, dropped_indexes)
         # Unlike `plan`, trust the lists of undone writes from all users. A user who could forge such a list could just
         # as well edit the migration's record.
-        self._writes.load(Watch(database._portal, held), list_unique_values=obstacles.list_unique_values)
+        changes = Watch(database._portal, held)._read_ahead(FEED_BATCH_S)
+        self._writes.load(changes, list_unique_values=obstacles.list_unique_values)
         return self._plan_writes(obstacles, show)
 
     def _plan_writes(self, obstacles: Obstacles, show: Progress) -> UndoReport:
@@ -256,6 +259,9 @@ class Undo:
         """Buffer the inverse of each write in the transaction, and list the writes' ids in the `progress` document."""
         if transaction[UNDO_COLLECTION].get(PROGRESS_ID) != self._progress:
             raise InvalidUse("another undo has written to this database meanwhile: run this one again")
+        # Write before the other reads. Until its first write, a transaction keeps its reads in one snapshot. With
+        # shards, refreshing that costs a two-phase commit, and can pause all writers of the database.
+        transaction[UNDO_COLLECTION].put({"_id": PROGRESS_ID})
         present, inverses = _read_documents(transaction, batch), []
         progress["writes"] = []
         for write in batch:
