@@ -333,12 +333,16 @@ async def test_transactions_of_an_undo_take_no_snapshot(server: HttpServer, monk
         assert not taken
 
 
-async def test_version_has_the_time_at_which_a_past_read_first_sees_it(server: HttpServer) -> None:
+async def test_version_has_the_time_at_which_a_past_read_first_sees_it(
+    world: InProcessCluster, server: HttpServer
+) -> None:
     async with connect_as(server) as client:
         shop = await client.create_database("shop", {"parts": 3})
         await shop["orders"].insert_many([{"_id": id, "n": 0} for id in IDS])
         await shop.keep_changes(history=True)
-        await asyncio.sleep(0.01)  # The history must begin before the first time that is read.
+        wall_ms = world.database("n1").wall_ms
+        later_ms = wall_ms() + 10
+        await world.wait_until("a time within the history", lambda: wall_ms() >= later_ms)
         await shop["orders"].update_many({}, {"$set": {"n": 1}}, atomic=True)
         for id in IDS:
             (version,) = await shop["orders"].history(id)
