@@ -315,7 +315,7 @@ class _CoreTranslator:
             case {"choices": choices}:
                 given = choices.values() if isinstance(choices, dict) else choices
                 members = [self.translate(each[0] if isinstance(each, tuple) else each) for each in given]
-                # Drop secret types such as `SecretStr`. A secret is stored as its plain value, whose type is already
+                # Drop the secret types of pydantic. A secret is stored as its plain value, whose type is already
                 # another member of the union.
                 return _union([each for each in members if not hasattr(each.kind, "get_secret_value")] or members)
             case {"type": "literal", "expected": values}:

@@ -49,7 +49,7 @@ _SCHEMA: Final = """
     -- The changes that `_order_simultaneous_changes` has moved, each with the number whose place it takes.
     create table reordered (number integer primary key, place);
     create view ordered as
-        select *, coalesce(place, number) as position from changes left join reordered using (number);
+        select *, coalesce (place, number) as position from changes left join reordered using (number);
     -- The selected writes. `rank` is their place in the undo, and null until it is known.
     create table selected (write primary key, is_atomic, rank);
     create index selected_by_rank on selected (rank);
