@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 from itertools import count
 from types import SimpleNamespace
 from typing import Any
@@ -139,7 +138,7 @@ async def test_a_retry_sums_the_recorded_chunks_and_the_remainder(first: Any) ->
     expected = FilterUpdateResult(
         224, 111, revision=50, refused=35, replayed=False, time_ms=700, operation=operation_id(1, "key")
     )
-    assert replace(done, errors=[]) == expected
+    assert done._replace(errors=[]) == expected
     (refused, *others) = done.errors
     assert (refused[0], refused.error.detail, others) == (*(("0", "first") if first else ("c", "second")), [later])
     ((step, spec),), (low, high) = script.sent, shard_hash_ranges(2)
@@ -149,7 +148,7 @@ async def test_a_retry_sums_the_recorded_chunks_and_the_remainder(first: Any) ->
     )
     assert (step.idempotency.key, spec, request.report.indexes) == (
         remainder_key("key", 1),
-        replace(MANY, covered=covered),
+        MANY._replace(covered=covered),
         ((9, 5),),
     )
 
@@ -174,7 +173,7 @@ async def test_new_shards_get_only_the_remainder_and_upsert_only_if_nothing_matc
     script = ScriptedShards(
         FilterUpdateResult(upserted_id="new"), earlier=earlier_attempt({1: chunk_outcome(resume, result)}, (1,))
     )
-    done = await run_change(script, replace(MANY, upsert=is_upsert, atomic=True))
+    done = await run_change(script, MANY._replace(upsert=is_upsert, atomic=True))
     assert [spec.upsert for _, spec in script.sent] == ([] if rest_upserts is None else [rest_upserts])
     assert done == FilterUpdateResult(*[int(result == MODIFIED)] * 2, upserted_id, revision=40, time_ms=700)
 
@@ -183,13 +182,13 @@ async def test_new_shards_get_only_the_remainder_and_upsert_only_if_nothing_matc
 @pytest.mark.parametrize("update", [{"$currentDate": {"at": True}}, [{"$set": {"at": "$$NOW"}}], {"$inc": {"n": 1}}])
 async def test_an_update_has_the_same_time_before_and_after_a_split(update: Any, key: Idempotency | None) -> None:
     script = ScriptedShards(Resharded(encode_progress([ResumeState(A, False)])), FilterUpdateResult())
-    await run_change(script, replace(MANY, update=update), key)
+    await run_change(script, MANY._replace(update=update), key)
     assert [request.now_ms for request, _ in script.sent] == [1000, 1000]
 
 
 async def test_a_change_of_one_id_continues_only_the_group_that_has_the_document() -> None:
     script = ScriptedShards(earlier=earlier_attempt({3: chunk_outcome(ResumeState(A, True, (A,)), MODIFIED)}))
-    assert (await run_change(script, replace(MANY, filter={"_id": "a"}))).modified == 1
+    assert (await run_change(script, MANY._replace(filter={"_id": "a"}))).modified == 1
 
 
 @pytest.mark.parametrize(
@@ -219,14 +218,14 @@ async def test_the_primary_shard_reruns_whole_collection_changes_and_failed_upse
     script = ScriptedShards(Conflict("repeated"), earlier=earlier_attempt({group: Outcome(code)}, (group,)))
     script.is_whole = is_whole
     with pytest.raises(Conflict if is_repeated else NotFound):
-        await run_change(script, replace(MANY, **{"upsert": True} | changes))
+        await run_change(script, MANY._replace(**{"upsert": True} | changes))
 
 
 @pytest.mark.parametrize("key", [None, KEY])
 async def test_a_change_interrupted_by_a_split_is_not_reported_as_replayed(key: Idempotency | None) -> None:
     progress = encode_progress([ResumeState(A, modified=2, matched=3), ResumeState(is_last=True)])
     script = ScriptedShards(Resharded(progress), FilterUpdateResult(10, 10, time_ms=900))
-    done = await run_change(script, replace(MANY, is_delete=True, update=None), key)
+    done = await run_change(script, MANY._replace(is_delete=True, update=None), key)
     assert (done.matched, done.modified, done.replayed) == ((10, 10, False) if key else (13, 12, False))
     assert done.time_ms == 900
     assert [(request.is_deletion, bool(spec.covered)) for request, spec in script.sent] == [
