@@ -5,10 +5,12 @@ from __future__ import annotations
 import time
 import tracemalloc
 from collections.abc import Callable
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import closing, suppress
 from copy import deepcopy
 from datetime import UTC, datetime, timedelta
 from itertools import count
+from multiprocessing import get_context
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -289,8 +291,7 @@ def build_change(id: str, time_ms: int) -> Change[Any]:
     return Change("update", "", "c", id, {"n": 1}, None, time_ms, 1, previous={}, label="x", write=write)
 
 
-def test_selection_needs_no_more_memory_for_ten_times_the_changes() -> None:
-    """SQLite's own cache is limited to 2 MB. The benchmark `measure_history` measures the whole command."""
+def measure_selection_peaks() -> list[int]:
     peaks = []
     for change_count in (300, 300, 3000):
         tracemalloc.start()
@@ -299,7 +300,15 @@ def test_selection_needs_no_more_memory_for_ten_times_the_changes() -> None:
             assert sum(map(len, runner._split_into_batches(selected))) == change_count
         peaks.append(tracemalloc.get_traced_memory()[1])
         tracemalloc.stop()
-    assert peaks[2] < 1.5 * peaks[1]
+    return peaks
+
+
+def test_selection_needs_no_more_memory_for_ten_times_the_changes() -> None:
+    """SQLite's own cache is limited to 2 MB. The benchmark `measure_history` measures the whole command."""
+    # tracemalloc counts all threads, among them those of the nodes that other tests share. So use a new process.
+    with ProcessPoolExecutor(1, get_context("spawn")) as pool:
+        _, few, many = pool.submit(measure_selection_peaks).result()
+    assert many < 1.5 * few
 
 
 @pytest.mark.parametrize(
