@@ -76,6 +76,7 @@ from raftdoc.api.router import Router
 from raftdoc.api.settings import HttpSettings
 from raftdoc.api.spans import end_after_stream, end_with_status, start_call_span
 from raftdoc.auth.audit import AuditLog
+from raftdoc.auth.permissions import check_may_hold
 from raftdoc.database.database import Database
 from raftdoc.document.document import check_text_length, input_slack_bytes
 from raftdoc.errors import (
@@ -425,8 +426,8 @@ class Dispatcher:
         if terms.timeout_ms is not None:
             deadline_ns = call.started_ns + terms.timeout_ms * NS_PER_MS
             call.request = call.request._replace(deadline_ns=deadline_ns, deadline_max_ns=deadline_ns)
-        if terms.label:
-            call.request = call.request._replace(label=terms.label)
+        if terms.label or terms.is_held:
+            call.request = call.request._replace(label=terms.label, is_held=terms.is_held)
         if terms.consistency != "linearizable" or terms.min_index:
             call.request = call.request._replace(
                 consistency=terms.consistency, max_staleness_ms=terms.max_staleness_ms, min_index=terms.min_index
@@ -509,6 +510,8 @@ class Dispatcher:
             deadline_ns = min(call.request.deadline_ns, call.started_ns + self._timeout_ns)
             call.request = call.request._replace(deadline_ns=deadline_ns)
         database = call.parameters[0] if route.scope_length else ""
+        if caller is not None and call.request.is_held:
+            check_may_hold(call.request, database)
         if database in self._database_rates or (
             caller is not None
             and caller.quota is not None

@@ -59,6 +59,7 @@ BODY_ERRORS: Final = frozenset({413, 415, 504})
 REQUEST_HEADERS: Final[dict[str, tuple[str, Schema]]] = {
     "Raftdoc-Timeout": ("The time limit for the request on all nodes together: `500ms`, `2s`.", DURATION_SCHEMA),
     "Raftdoc-Label": ("A percent-encoded text that history shows with the request's writes.", {"type": "string"}),
+    "Raftdoc-Hold": ("Retain the request's changes for the undo of a migration. Needs `schema`.", {"const": "true"}),
     "Raftdoc-Consistency": (
         "The consistency of a read. A write is always linearizable. `snapshot`: the same as `linearizable`, and in a "
         "sharded database the whole response is from one consistent snapshot.",
@@ -293,7 +294,7 @@ def _describe_head_operation(operation: Operation) -> dict[str, Any]:
 def _request_header_names(operation: Operation) -> list[str]:
     names = ["Raftdoc-Timeout", *_REQUEST_HEADERS_BY_ACCESS.get(operation.access, ()), "Raftdoc-Page", "X-Request-Id"]
     if operation.has_database and operation.method != "GET":
-        names.append("Raftdoc-Label")
+        names += ["Raftdoc-Label", "Raftdoc-Hold"]
     if EVENT_STREAM in operation.media_types:
         names.append("Last-Event-ID")
     if operation.id == "put_file":

@@ -94,6 +94,7 @@ _COMMON_HEADERS = {
     b"if-modified-since",
     b"last-event-id",
     b"origin",
+    b"raftdoc-hold",
     b"raftdoc-label",
     b"raftdoc-page",
     b"raftdoc-restore",

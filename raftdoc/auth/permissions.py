@@ -361,6 +361,17 @@ def can_read_all(request: Request, database: str, collection: str) -> bool:
     return caller is None or isinstance(caller.rights.get_permit(Verb.READ, database, collection), AllDocuments)
 
 
+def can_read_former_name(request: Request, database: str, former_name: str) -> bool:
+    """Return whether the caller of a request may see the changes that `database` had under a former name."""
+    return former_name == database or can_read_all(request, former_name, "")
+
+
+def check_may_hold(request: Request, database: str) -> None:
+    """Raise AccessDenied if a request wants its changes retained like a migration's, without the right for that."""
+    if request.is_held and request.caller is not None:
+        request.caller.rights.require(Verb.SCHEMA, database)
+
+
 def redact_outcome(
     request: Request, database: str, collection: str, outcome: Outcome, *, is_sent_whole: bool = False
 ) -> Outcome:

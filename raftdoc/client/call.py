@@ -267,6 +267,8 @@ def make_call(
         fields += "Prefer: types=exact\r\n"
     if options.label is not None and method not in SAFE_METHODS:
         fields += f"Raftdoc-Label: {quote(options.label, errors='backslashreplace')}\r\n"
+    if options.hold and method not in SAFE_METHODS:
+        fields += "Raftdoc-Hold: true\r\n"
     for name, value in conditions:
         fields += f"{name}: {_check_header_value(value)}\r\n"
     may_go_back = options.consistency == "stale" and options.session and options.session.needs_leader(database)

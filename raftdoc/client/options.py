@@ -112,6 +112,9 @@ class CallOptions:
     label: str | None = None
     """A label for the writes, such as the name of a script. It is shown in the history of each changed document."""
 
+    hold: bool = False
+    """Whether the database retains the writes for `migrate --undo`. Migrations set this; it needs `schema`."""
+
     typed: bool = False
     """Whether to read dates, binary data, decimals and NaN as datetime, bytes, Decimal and float.
 

@@ -158,7 +158,6 @@ class DatabaseComponents:
         self.diagnostics = Diagnostics(services, status, locality, groups_max, platform.libraries)
         self.catalog = DatabaseCatalog(services, views, settings.replica_count, groups_max)
         self.policies = PlacementPolicies(services, views, settings.replica_count)
-        self.renames = DatabaseRenamer(services, self.catalog, status)
         self.membership = Membership(services, views, group_calls, platform.reaches, status)
         self.rebalancing = Rebalancing(services, views, group_calls)
         self.operations = OperationLookup(services, self.membership, self.rebalancing)
@@ -214,6 +213,7 @@ class DatabaseComponents:
         self.turns = TransactionTurns(services, self.waits, self.primary, reads, self.diagnostics.contention)
         self.updates = UpdateService(services, self.waits, writes, reads, queries)
         self.change_settings = ChangeLogSettings(services, writes, self.primary)
+        self.renames = DatabaseRenamer(services, self.catalog, self.status, self.change_settings.end_name)
         self.feeds = FeedService(services, reads, queries)
         self.precommit_checks = PrecommitChecks(services, reads, queries, self.primary.locator)
 

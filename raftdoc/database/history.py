@@ -23,7 +23,7 @@ from raftdoc.database import rpcs
 from raftdoc.database.changes.feeds import FeedService
 from raftdoc.database.changes.token import FeedPosition, build_layout_token, shards_of
 from raftdoc.database.changes.versions import build_no_history_error
-from raftdoc.database.reads.documents import DocumentReads
+from raftdoc.database.reads.documents import DocumentReads, find_hidden_name
 from raftdoc.database.reads.earlier_states import RecentStateCache
 from raftdoc.database.reads.past import list_layouts_after
 from raftdoc.database.snapshots.standstill import HistorySnapshot, StandstillSnapshots
@@ -265,8 +265,12 @@ class DatabaseHistory:
         log = database_machine(replica).change_log
         if time is not None and log is not None and log.keeps_history:
             replica = await self._wait_for_time(request, database, time)
+            database_machine(replica).changes.check_time_ordered(time)
         machine = database_machine(replica)
-        return machine.changes.find_history_start(), machine.split_participation.layout
+        start, hidden = machine.changes.find_history_start(), find_hidden_name(request, database, replica)
+        if start is not None and hidden.time_ms:
+            start = max(start, last_operation_time_at(hidden.time_ms))
+        return start, machine.split_participation.layout
 
     async def _wait_for_time(self, request: Request, database: str, time: int) -> Replica:
         replica = await self._feeds.get_replica_with_change_log(request, database)

@@ -46,5 +46,5 @@ class CommandAuthors:
         if request is None:
             return wrap_with_author(command, "", "")
         # Truncate the label instead of rejecting it, because a driver's comment can have any length.
-        label = request.label[:LABEL_CHARACTERS_MAX]
-        return wrap_with_author(command, request.author_name, label, is_per_document=request.is_per_document)
+        user, label = request.author_name, request.label[:LABEL_CHARACTERS_MAX]
+        return wrap_with_author(command, user, label, is_per_document=request.is_per_document, is_held=request.is_held)

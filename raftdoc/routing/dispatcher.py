@@ -139,6 +139,7 @@ class RpcDispatcher:
             bound_to=request.bound_to,
             span=request.span,
             label=request.label,
+            is_held=request.is_held,
             on_behalf_of=request.on_behalf_of or ("" if request.caller is None else request.caller.identity.user),
         )
 

@@ -331,6 +331,8 @@ class Request(FrozenRecord, frozen=True):
     """For a request that runs with the node's own rights, the name of the user for whom it runs."""
     is_per_document: bool = False
     """True if the request's transactions serve a write that the caller did not ask to be atomic: see `Author`."""
+    is_held: bool = False
+    """True if the request's changes are retained for undoing a migration. `check_may_hold` must have passed."""
 
     @property
     def author_name(self) -> str:
@@ -420,6 +422,7 @@ class Request(FrozenRecord, frozen=True):
             command_report=self.command_report,
             label=self.label,
             on_behalf_of=self.on_behalf_of,
+            is_held=self.is_held,
         )
 
     def fork(self) -> Request:

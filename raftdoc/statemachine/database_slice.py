@@ -383,6 +383,8 @@ class DatabaseSlice:
         log, hold, progress = self.log, self.hold, self.staged.progress
         if hold is not None and hold.has_expired_period(progress.log_time_ms):
             self.set_hold(hold := hold.trim(progress.log_time_ms))
+        if hold is not None and hold.is_overfull(progress.held_bytes):
+            self.set_hold(hold := None)
         if log is not None:
             first_old, last_change = log.first_old if log.validated_ms else None, progress.change_position
             if log.validated_ms and (log := end_validation(log, progress)) is not self.log:
@@ -426,6 +428,8 @@ class DatabaseSlice:
             # The range can include trimmed changes that have not been deleted yet. They may date from a time when
             # history was on, so assume that they have VERSION keys.
             self._drop_changes(before.first, last if hold is None else min(last, hold.first), has_versions=True)
+        if hold is None:
+            staged.progress.held_bytes = 0
         if hold != before:
             self.hold = hold
             staged.put_meta(staged.keys.meta_key(HOLD_META_NAME), hold and hold.encode())

@@ -115,6 +115,8 @@ class MachineProgress:
     """The number of ended transactions whose records are still retained."""
     session_count: int = 0
     """How many of the `kept_count` records are in the DEDUP_SESSION queue."""
+    held_bytes: int = 0
+    """The size of all changes that the present `Hold` has retained, including those that have expired since."""
 
     def copy(self) -> MachineProgress:
         return MachineProgress(*_PROGRESS_FIELDS(self))
@@ -474,14 +476,16 @@ def encode_progress(progress: MachineProgress) -> bytes:
             progress.answer_count,
             progress.answer_bytes,
         )
-    has_transactions = progress.prepared_count or progress.decision_count or progress.ended_count
-    if progress.change_position or has_transactions or progress.session_count:
+    # Trailing groups of counters are omitted while they are zero. A group needs all groups before it.
+    has_sessions = progress.session_count or progress.held_bytes
+    has_transactions = progress.prepared_count or progress.decision_count or progress.ended_count or has_sessions
+    if progress.change_position or has_transactions:
         digest = progress.change_digest.to_bytes(DIGEST_BYTES, "big")
         later += progress.change_position, progress.change_ms, progress.change_bytes, digest
-    if has_transactions or progress.session_count:
+    if has_transactions:
         later += progress.prepared_count, progress.condition_count, progress.decision_count, progress.ended_count
-    if progress.session_count:
-        later += (progress.session_count,)
+    if has_sessions:
+        later += (progress.session_count, progress.held_bytes) if progress.held_bytes else (progress.session_count,)
     record: bytes = msgpack.packb(
         (
             state_format(progress.feature_level),

@@ -233,6 +233,63 @@ async def test_versions_from_before_a_rename_need_the_right_on_the_old_name(
         assert len(await shop["public"].history("a")) == 3
 
 
+@pytest.mark.parametrize(("parts", "later_parts"), [(1, 1), (1, 2), (2, 3)])
+async def test_changes_from_before_the_rename_of_a_database_need_the_right_on_the_old_name(
+    world: InProcessCluster, server: HttpServer, api: Api, parts: int, later_parts: int
+) -> None:
+    async def list_events(user: AsyncClient, query: str = "") -> list[Any]:
+        shop, events, since = user["shop"], list[Any](), "start"
+        path = f"/v1/dbs/shop/changes?previous=true&until={await shop.snapshot()}{query}"
+        while not events or events[-1]["op"] != "end":
+            reply = await shop._caller.call("GET", f"{path}&since={since}", shop._options, accept="application/json")
+            events, since = events + reply.json_object()["changes"], reply.json_object()["token"]
+        return [each for each in events if each["op"] in ("insert", "replace")]
+
+    await add_user(world, "ada", "root")
+    await add_user(world, "bob", grants=parse_grants([{"database": "shop", "collection": "*", "verbs": {"read": {}}}]))
+    async with connect_as(server, "ada") as ada, connect_as(server, "bob") as bob:
+        raw = await ada.create_database("raw", {"parts": parts})
+        await raw.keep_changes(history=True)
+        await raw._change({"changes": {"hold": True}}, database="raw")
+        await raw["c"].put("a", {"salary": 1})
+        snapshot, time_ms = await raw.snapshot(), world.node("n1").time_ms() + 1
+        await world.wait_until("a later time", lambda: world.node("n1").time_ms() > time_ms)
+        await raw["c"].with_options(hold=True).put("a", {})
+        if later_parts > parts:
+            await raw.split(later_parts)
+            await world.wait_until("the split", lambda: len(world.database("n1").record_of("raw").parts) == later_parts)
+        await raw._caller.call("POST", "/v1/dbs/raw/rename", raw._options, body=b'{"to":"shop"}')
+        await ada["shop"]["c"].put("a", {"n": 1})
+        assert [each.document for each in await bob["shop"]["c"].history("a")] == [{"_id": "a", "n": 1}]
+        assert len(await ada["shop"]["c"].history("a")) == 3
+        assert [each["document"] for each in await list_events(bob)] == [{"_id": "a", "n": 1}]
+        assert len(await list_events(ada)) == 3
+        assert [len(await list_events(user, "&held=true")) for user in (ada, bob)] == [1, 0]
+        for at in (datetime.fromtimestamp(time_ms / 1000, UTC), snapshot)[: 1 + (parts == later_parts)]:
+            assert await ada["shop"]["c"].find_one(at=at) == {"_id": "a", "salary": 1}
+            with pytest.raises(errors.RaftdocError, match=r"renamed since|begins after"):
+                await bob["shop"]["c"].find_one(at=at)
+
+
+async def test_only_a_user_who_may_place_a_hold_can_have_changes_held(
+    world: InProcessCluster, server: HttpServer
+) -> None:
+    await add_user(world, "ada", "root")
+    verbs = {verb: {} for verb in ("read", "write", "define")}
+    grants = [{"database": "shop", "collection": "*", "verbs": verbs}]
+    grants += [{"database": "own", "collection": "*", "verbs": verbs | {"schema": {}}}]
+    await add_user(world, "bob", grants=parse_grants(grants))
+    async with connect_as(server, "ada") as ada, connect_as(server, "bob") as bob:
+        for name in ("shop", "own"):
+            await ada.create_database(name)
+        await bob["own"]["c"].with_options(hold=True).put("a", {})
+        with pytest.raises(errors.AccessDenied):
+            await bob["shop"]["c"].with_options(hold=True).put("a", {})
+        with pytest.raises(errors.AccessDenied):
+            await bob["own"]["c"].with_options(hold=True).aggregate([{"$merge": {"into": {"db": "shop", "coll": "c"}}}])
+        assert await ada["shop"].collections() == []
+
+
 async def run_undo(database: AsyncDatabase, **selection: Any) -> Any:
     reports = []
 
@@ -406,6 +463,7 @@ async def test_invalid_labels_and_settings_are_rejected(api: Api) -> None:
     assert (await api("PATCH", "/v1/dbs/shop", {"changes": {"old": False}})).status == 409
     for label in ("x" * (LABEL_CHARACTERS_MAX + 1), "%ff", "100%"):
         assert (await api("PUT", "/v1/dbs/shop/collections/c/docs/a", {}, raftdoc_label=label)).status == 400
+    assert (await api("PUT", "/v1/dbs/shop/collections/c/docs/a", {}, raftdoc_hold="yes")).status == 400
     assert (await api("GET", "/v1/dbs/shop/collections/c/history/a")).status == 404
 
 

@@ -32,6 +32,7 @@ class RequestOptions(NamedTuple):
     max_staleness_ms: int | None
     min_index: tuple[tuple[GroupId, Index], ...]
     label: str
+    is_held: bool
 
 
 class CachedHeader:
@@ -87,9 +88,11 @@ def _parse_request_options(known: CachedHeader, *, is_write: bool) -> RequestOpt
     indexes = parse_min_index(fields)
     max_staleness_ms = parse_duration_ms(fields, b"raftdoc-max-staleness")
     label = parse_label(fields[b"raftdoc-label"]) if b"raftdoc-label" in fields else ""
+    if (is_held := b"raftdoc-hold" in fields) and fields[b"raftdoc-hold"] != b"true":
+        raise InvalidRequest("Raftdoc-Hold must be true, or be omitted")
     level = fields.get(b"raftdoc-consistency", b"linearizable")
     if level == b"stale" and not is_write:
-        return RequestOptions(asked_ms, "stale", max_staleness_ms, indexes, label)
+        return RequestOptions(asked_ms, "stale", max_staleness_ms, indexes, label, is_held)
     consistency: Consistency = "linearizable"
     if level == b"snapshot" and not is_write:
         consistency = "snapshot"
@@ -97,4 +100,4 @@ def _parse_request_options(known: CachedHeader, *, is_write: bool) -> RequestOpt
         raise InvalidRequest(f"this operation does not support Raftdoc-Consistency: {level[:60].decode('latin-1')}")
     if max_staleness_ms is not None:
         raise InvalidRequest("Raftdoc-Max-Staleness can only be used with Raftdoc-Consistency: stale")
-    return RequestOptions(asked_ms, consistency, None, indexes, label)
+    return RequestOptions(asked_ms, consistency, None, indexes, label, is_held)

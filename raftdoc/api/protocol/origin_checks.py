@@ -28,8 +28,8 @@ READ_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 ALLOWED_HEADERS: Final = (
     "Accept, Authorization, Content-Digest, Content-Encoding, Content-Type, Idempotency-Key, Idempotency-Scope, "
     "If-Match, If-None-Match, If-Range, Last-Event-ID, Prefer, Raftdoc-Collection, Raftdoc-Consistency, "
-    "Raftdoc-Label, Raftdoc-Max-Staleness, Raftdoc-Min-Index, Raftdoc-Timeout, Range, Repr-Digest, Traceparent, "
-    "Tracestate, X-Request-Id"
+    "Raftdoc-Hold, Raftdoc-Label, Raftdoc-Max-Staleness, Raftdoc-Min-Index, Raftdoc-Timeout, Range, Repr-Digest, "
+    "Traceparent, Tracestate, X-Request-Id"
 )
 EXPOSED_HEADERS: Final = (
     "Accept-Ranges, Content-Disposition, Content-Range, ETag, Idempotency-Expires, Idempotency-Replayed, Location, "

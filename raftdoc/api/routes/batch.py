@@ -172,6 +172,7 @@ class BatchRoutes(Resource):
                 is_key_fresh=is_fresh,
                 span=span or request.span,
                 label=request.label,
+                is_held=request.is_held,
             )
 
         def start_single_line(number: int) -> None:

@@ -155,7 +155,7 @@ async def _run_file(file: MigrationFile, id: str, database: AsyncDatabase, lease
     # cluster may still have nodes of release 0.6.0, which reject labels.
     label = build_label(id) if hold or ((await plain.info()).get("changes") or {}).get("history") else None
     # Most of the migration's writes are committed through `lease.database`, so that handle needs the label.
-    lease.database = lease.database.with_options(label=label)
+    lease.database = lease.database.with_options(label=label, hold=bool(hold))
     stored = await lease.commit(lambda transaction: transaction[RECORDS_COLLECTION].get(id))
     record, journal = _prepare_record(stored, file), Journal(lease, id)
     if not hold:
@@ -173,7 +173,7 @@ async def _run_file(file: MigrationFile, id: str, database: AsyncDatabase, lease
         database._caller, journal, keys, lambda text: report(f"{file.name}: {text}"), definitions.save_before
     )
     # The options of the caller's handle would make a file mean different things to a program and to the command.
-    options = CallOptions(timeout_s=TIMEOUT_S, missing_is_empty=True, label=label)
+    options = CallOptions(timeout_s=TIMEOUT_S, missing_is_empty=True, label=label, hold=bool(hold))
     handle = MigrationDatabase(sender, database.name, options)
     try:
         await call_with_database(file.load(), handle)

@@ -298,7 +298,8 @@ class MigrationDatabase(AsyncDatabase):
 
     def attempts(self, isolation: Isolation = "serializable") -> TransactionAttempts:
         # Force the migration's label on the transaction, because an undo finds the migration's writes by that label.
-        fixed = {"idempotency_key": None, "label": self._caller.journal.lease.database._options.label}
+        own = self._caller.journal.lease.database._options
+        fixed = {"idempotency_key": None, "label": own.label, "hold": own.hold}
         return _StepAttempts(self._caller, self.name, self._options.changed(fixed), isolation)
 
 

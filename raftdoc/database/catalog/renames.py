@@ -8,6 +8,7 @@ leader. A rename reports success only then.
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 
@@ -19,6 +20,7 @@ from raftdoc.database.descriptions import DatabaseInfo
 from raftdoc.database.rpcs import COLLECTIONS
 from raftdoc.errors import TRANSIENT_ERRORS, NoLeader, NotFound
 from raftdoc.ids import GroupId, Index, NodeId
+from raftdoc.levels import Feature
 from raftdoc.raft.quorum import majority
 from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.outcomes import mark_errors_applied, mark_errors_not_applied
@@ -28,7 +30,16 @@ from raftdoc.statemachine.outcome import Outcome
 
 
 class DatabaseRenamer:
-    def __init__(self, services: NodeServices, catalog: DatabaseCatalog, status: StatusReporter) -> None:
+    def __init__(
+        self,
+        services: NodeServices,
+        catalog: DatabaseCatalog,
+        status: StatusReporter,
+        end_name: Callable[[Request, DatabaseRecord], Awaitable[None]],
+    ) -> None:
+        """`end_name` is `ChangeLogSettings.end_name`."""
+        self._node = services.node
+        self._end_name = end_name
         self._directory = services.directory
         self._placements = services.placements
         self._dispatcher = services.dispatcher
@@ -54,6 +65,8 @@ class DatabaseRenamer:
             is_served = RESTORING_OPTION not in record.options
             if is_served:
                 await self._wait_for_no_stale_leaders(record, deadline_ns)
+                if request.caller is not None and self._node.level >= Feature.HISTORY:
+                    await self._end_name(request, record)
         outcome, info = await self._catalog.rename(request, name, to)
         if is_served:
             with mark_errors_applied():

@@ -31,7 +31,7 @@ from raftdoc.database.changes.token import (
     epoch_of,
     rank_collection,
 )
-from raftdoc.database.reads.documents import DocumentReads, check_layout
+from raftdoc.database.reads.documents import DocumentReads, check_layout, check_position_visible, find_hidden_name
 from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.document.shard_hash import HASH_COUNT, HashRange
 from raftdoc.errors import (
@@ -201,6 +201,9 @@ class FeedService:
             reached = await self._find_start_position(replica, scope, since, request.deadline_ns)
             if since == "start" and _is_restricted_by_rights(request, database, scope):
                 reached = FeedPosition(max(reached.position, self._old_documents_start(replica)))
+            if reached.position < (first := find_hidden_name(request, database, replica).position):
+                reached = FeedPosition(first)
+        check_position_visible(request, database, replica, reached.position)
         _check_group_not_retired(request, replica, drains=drains)
         end = scope.end_position(replica.group)
         if end is None and scope.subject.until:

@@ -7,6 +7,8 @@ resharding has replaced but which still hold old changes.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database.descriptions import DESCRIPTION_WAIT_NS
 from raftdoc.database.rpcs import CHANGE_LOG_INFO
@@ -20,7 +22,14 @@ from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.commands import ChangesAction
+from raftdoc.statemachine.commands.databases import end_name
 from raftdoc.statemachine.outcome import ChangesInfo, Outcome
+
+
+def _list_retired_shards(record: DatabaseRecord) -> list[GroupId]:
+    """Return the old shards that resharding has replaced, and that still have changes."""
+    layouts = [each for each in record.resharding.layouts if each.keep_ms and not each.is_forgotten]
+    return [shard for layout in layouts for shard in layout.parts]
 
 
 class ChangeLogSettings:
@@ -58,12 +67,22 @@ class ChangeLogSettings:
         """
         record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
         command = commands.set_changes(ChangesAction.HOLD)
+        return (await self._write_to_groups(request, database, (record.group, *record.parts), command))[0]
 
-        async def hold_in(group: GroupId) -> Outcome:
-            outcome = await self._router.write(group, command, request.deadline_ns, has_key=True)
-            return check_outcome(outcome, {"database": database})
+    async def end_name(self, request: Request, record: DatabaseRecord) -> None:
+        """Before a rename, mark the retained changes as those of the present name, to hide them from the new one."""
+        info = await self.get_info(request.subrequest(), record.name)
+        if info is None or info.is_on or info.hold:
+            groups = record.group, *record.parts, *_list_retired_shards(record)
+            await self._write_to_groups(request, record.name, groups, end_name(record.name))
 
-        return (await fan_out(map(hold_in, (record.group, *record.parts))))[0]
+    async def _write_to_groups(
+        self, request: Request, database: str, groups: Sequence[GroupId], command: bytes
+    ) -> list[Outcome]:
+        outcomes = await fan_out(
+            self._router.write(each, command, request.deadline_ns, has_key=True) for each in groups
+        )
+        return [check_outcome(outcome, {"database": database}) for outcome in outcomes]
 
     async def disable(self, request: Request, database: str) -> Outcome:
         """Disable the change log and delete it. The next reader enables it again."""
@@ -104,8 +123,7 @@ class ChangeLogSettings:
 
         They would otherwise keep deleted documents in their logs after a user has shortened the retention.
         """
-        layouts = [each for each in record.resharding.layouts if each.keep_ms and not each.is_forgotten]
-        if not (shards := [shard for layout in layouts for shard in layout.parts]):
+        if not (shards := _list_retired_shards(record)):
             return
         # Safety: propagate the primary shard's current settings, not those in the request. The request may be a late
         # retry, whose settings have been replaced since.

@@ -17,7 +17,7 @@ from raftdoc.auth.permissions import can_read_all
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database.changes.batches import EXAMINED_BYTES_MAX, EXAMINED_COUNT_MAX, UNBOUNDED
 from raftdoc.database.changes.scope import FeedScope, FeedScopeParameters
-from raftdoc.database.reads.documents import DocumentReads
+from raftdoc.database.reads.documents import DocumentReads, find_hidden_name
 from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.document import encode_json
 from raftdoc.document.differences import compare_fields
@@ -160,7 +160,8 @@ class DocumentHistory:
         empty = GroupVersions((), True, query.collection_id, first_history, machine.split_participation.layout)
         if (view := machine.changes.change_view()) is None:
             return empty
-        changes = view.read_versions(query.collection_id, query.id_key, before)
+        first = find_hidden_name(request, database, replica).position + 1
+        changes = view.scan_versions(query.collection_id, query.id_key, first, before, reverse=True)
         span = None if machine.shard_role is None else machine.shard_role.span
         with view, closing(changes):
             steps = _describe_versions(changes, query, empty, None if span is None else span.lo)

@@ -7,7 +7,7 @@ from contextlib import aclosing, suppress
 from dataclasses import replace
 from typing import Final
 
-from raftdoc.auth.permissions import grant_filter_of
+from raftdoc.auth.permissions import check_may_hold, grant_filter_of
 from raftdoc.database.chunk_access import READ_AND_WRITE
 from raftdoc.database.outputs.merging import MergeExecutor, OutputDocument, required_verbs
 from raftdoc.database.outputs.progress import COMPLETED_SORT_KEY, OutputProgress, OutputResult
@@ -59,6 +59,7 @@ class PipelineOutputWriter:
         """
         for verb in required_verbs(output):
             grant_filter_of(request, verb, output.database, output.collection)
+        check_may_hold(request, output.database)
         await self._store.check_not_restoring(request.subrequest(), output.database)
 
     async def find_earlier_result(

@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple, TypeAlias, TypeVar, cast
 import orjson
 
 from raftdoc.access.grants import Verb
-from raftdoc.auth.permissions import follows_files, row_filter_of
+from raftdoc.auth.permissions import can_read_former_name, follows_files, row_filter_of
 from raftdoc.cluster.diagnostics.index_uses import IndexUsageTracker
 from raftdoc.database.chunk_access import ChunkAccess
 from raftdoc.database.reads.sole_shard import find_sole_shard, needs_other_indexes
@@ -48,6 +48,7 @@ from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import UNKNOWN_AGE_MS, PastTime, Request
 from raftdoc.routing.router import Router
 from raftdoc.statemachine.catalog.records import DatabaseRecord
+from raftdoc.statemachine.changes.former_names import NO_FORMER_NAME, FormerName
 from raftdoc.statemachine.commands.bindings import Route
 from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.draft import Draft
@@ -79,6 +80,19 @@ class DocumentPage(NamedTuple):
     documents: list[StoredDocument]
     next_after: bytes | None
     """The id key after which the next page starts, or None if this is the last page."""
+
+
+def find_hidden_name(request: Request, database: str, replica: Replica) -> FormerName:
+    """Return the former name of a database up to whose end the caller may not see the changes of a group."""
+    if request.caller is None:
+        return NO_FORMER_NAME
+    return database_machine(replica).changes.find_hidden_name(partial(can_read_former_name, request, database))
+
+
+def check_position_visible(request: Request, database: str, replica: Replica, position: int) -> None:
+    """Raise Compacted if a change after `position` was made under a former name that the caller may not read."""
+    if position < find_hidden_name(request, database, replica).position:
+        raise Compacted(0, 0, f"{database} was renamed since, and you may not read its former name")
 
 
 def check_layout(request: Request, replica: Replica) -> None:

@@ -160,6 +160,7 @@ def list_layouts_after(record: DatabaseRecord, time: int) -> list[PastLayout]:
 
 def _open_history(replica: Replica, time: int) -> ChangeView:
     changes = database_machine(replica).changes
+    changes.check_time_ordered(time)
     start = changes.find_history_start()
     if start is None or time < start or (view := changes.change_view()) is None:
         raise Compacted(0, 0, EXPIRED_DETAIL)

@@ -20,7 +20,7 @@ from raftdoc.auth.permissions import PermittedDocuments, row_filter_of
 from raftdoc.cluster.diagnostics.index_uses import IndexUsageTracker
 from raftdoc.cluster.services import NodeServices
 from raftdoc.database.reads.columns import ColumnarLibraryLoader
-from raftdoc.database.reads.documents import DocumentReads
+from raftdoc.database.reads.documents import DocumentReads, check_position_visible
 from raftdoc.database.reads.earlier_states import RecentStateCache
 from raftdoc.database.reads.memory_breaker import MemoryCircuitBreaker, may_use_much_memory
 from raftdoc.database.reads.past import PastReads
@@ -49,6 +49,7 @@ from raftdoc.routing.cancellation import Cancellation
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.outcomes import error_for_item, error_from_code
 from raftdoc.routing.requests import PastTime, RecentSnapshot, Request
+from raftdoc.statemachine.changes.retention import entry_end_position
 from raftdoc.statemachine.changes.rewind import OldDocuments, WantedDocuments, select_old_documents
 from raftdoc.statemachine.changes.undo import INLINE_RECORDS_MAX
 from raftdoc.statemachine.commands import bulk_size, finish
@@ -351,6 +352,7 @@ class QueryRunner:
         elif PINNED_BY_PREVIOUS_RELEASE in at:
             raise Compacted(0, 0, "the snapshot is pinned on another node")
         else:
+            check_position_visible(request, database, replica, entry_end_position(index))
             draft, commits = self.earlier_states.create_draft(replica, index, wanted), []
         try:
             if old is None and select_old is not None:

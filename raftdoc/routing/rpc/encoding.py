@@ -125,9 +125,9 @@ def encode_call(
     asks = request.joined_reads is not None, not request.validates, request.written is not None, at
     later = *asks, is_divided, parent, request.required_collection, is_queued
     optional: tuple[Any, ...] = (request.routes,) if request.routes and kind.has_routes else ()
-    if kind.is_write and (request.label or request.on_behalf_of):
-        # A node of release 0.6.0 ignores the routes and all later fields, so these two new fields must come last.
-        optional = optional[0] if optional else (), request.label, request.on_behalf_of
+    if kind.is_write and (request.label or request.on_behalf_of or request.is_held):
+        # A node of release 0.6.0 ignores the routes and all later fields, so these new fields must come last.
+        optional = optional[0] if optional else (), request.label, request.on_behalf_of, request.is_held
     arguments = kind.encode_arguments(arguments)
     return _pack((kind.name, database, arguments, (*terms, request.attempt, request.now_ms, *later, *optional)))
 
@@ -174,7 +174,7 @@ def _decode_call(data: bytes, kinds: Mapping[str, RpcKind[Any]], deadline_ns: in
     name, database, arguments, terms = msgpack.unpackb(data, strict_map_key=False)
     consistency, max_staleness_ms, min_index, idempotency, sender, pin, attempt, now_ms, *later = terms
     notes_joins, is_unvalidated, notes_time, at, is_divided, parent, required_collection, is_queued, *optional = later
-    label, on_behalf_of = optional[1:] or ("", "")
+    label, on_behalf_of, is_held = optional[1:] or ("", "", False)
     kind = kinds[name]
     request = Request(
         deadline_ns,
@@ -189,6 +189,7 @@ def _decode_call(data: bytes, kinds: Mapping[str, RpcKind[Any]], deadline_ns: in
         routes=tuple(map(Route._make, optional[0])) if optional else (),
         label=label,
         on_behalf_of=on_behalf_of,
+        is_held=is_held,
         now_ms=now_ms,
         joined_reads=JoinedReads() if notes_joins else None,
         validates=not is_unvalidated,

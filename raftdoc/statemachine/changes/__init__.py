@@ -4,6 +4,7 @@
     reads          opens the log and reports its settings: `DatabaseMachine.changes`
     retention      the log's settings, and the trimming of old changes
     hold           retains the changes of migrations, whatever those settings are
+    former_names   marks the changes from before a rename of the database, which not every reader may see
     handlers       SET_CHANGES
     replacements   logs the switch of a large `$out` for the feeds of its target
     since          checks whether later changes have invalidated a query's result

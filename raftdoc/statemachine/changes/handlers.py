@@ -6,6 +6,7 @@ from typing import Final
 
 from raftdoc.levels import Feature
 from raftdoc.limits import CHANGES_HOLD_MS, CHANGES_KEEP_MS, CHANGES_UNREAD_MS_MAX, VALIDATION_KEEP_MS
+from raftdoc.statemachine.changes.former_names import FORMER_NAMES_META_NAME, FormerName, add_former_name
 from raftdoc.statemachine.changes.hold import Hold
 from raftdoc.statemachine.changes.retention import DISCARDED_META_NAME, ChangeLog, entry_end_position
 from raftdoc.statemachine.commands import ChangesAction
@@ -49,6 +50,11 @@ def set_changes(target: DatabaseSlice, command: Command) -> Outcome:
         time_ms = target.staged.time_ms
         extend_hold(target, time_ms, time_ms + CHANGES_HOLD_MS)
         return Outcome(OK, time_ms=time_ms)
+    if command.action == ChangesAction.END_NAME:
+        staged, key = target.staged, target.staged.keys.meta_key(FORMER_NAMES_META_NAME)
+        ended = FormerName(command.database, entry_end_position(staged.index), staged.time_ms)
+        staged.put_meta(key, add_former_name(staged.get(key), ended))
+        return Outcome(OK, time_ms=staged.time_ms)
     with_history = command.with_history
     if with_history is None and target.log is not None and target.log.keeps_history:
         if command.action == ChangesAction.KEEP and command.with_old is False:
@@ -62,7 +68,8 @@ def set_changes(target: DatabaseSlice, command: Command) -> Outcome:
 
 def extend_hold(target: DatabaseSlice, since_ms: int, until_ms: int) -> None:
     """Retain the changes of migrations until `until_ms`, starting with the next log entry, so they can be undone."""
-    target.set_hold((target.hold or Hold(since_ms, ())).extend(entry_end_position(target.staged.index), until_ms))
+    hold, position = target.hold or Hold(since_ms, ()), entry_end_position(target.staged.index)
+    target.set_hold(hold.extend(position, until_ms, target.staged.progress.held_bytes, target.document_bytes()))
 
 
 def configure_log(

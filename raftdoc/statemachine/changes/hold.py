@@ -3,6 +3,10 @@
 This retention is called a *hold*, and the retained changes are *held*. A group logs them with their authors and old
 documents even if its change log is off, and does not delete them when it trims the log. All other writes are logged and
 trimmed as the log's settings say. Ordinary readers never see a held change that the log has trimmed.
+
+A write is held if its author has the flag `is_held`, which needs the same right as placing the hold. An undo of a
+migration sets the flag too, because an interrupted undo reads its own changes to resume. The hold ends early if the
+held changes exceed its size limit.
 """
 
 from __future__ import annotations
@@ -12,22 +16,20 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from raftdoc.limits import CHANGES_HOLD_MS
+from raftdoc.limits import CHANGES_BYTES_MAX, CHANGES_HOLD_MS
+from raftdoc.statemachine.commands.authors import Author
 from raftdoc.storage.engine import Engine
 from raftdoc.storage.keyspace import GroupKeys
 
 HOLD_META_NAME: Final = "hold"
-HELD_LABELS: Final = ("migration ", "undo ")
-"""Writes whose label has one of these prefixes are retained for `migrate --undo`.
-
-The undo's own writes are included, because an interrupted undo reads them to resume.
-"""
 PERIOD_MS: Final = CHANGES_HOLD_MS // 32
 """The changes of migrations that run within about this time expire together, which keeps `Hold.periods` short."""
+DATA_SIZE_FACTOR: Final = 4
+"""A migration of all documents logs each twice, as the old and the new version, and so does its undo."""
 
 
 def is_held_author(author: Sequence[Any] | None) -> bool:
-    return bool(author and author[1].startswith(HELD_LABELS))
+    return author is not None and Author(*author).is_held
 
 
 def is_held(id_key: bytes, author: Sequence[Any] | None) -> bool:
@@ -41,10 +43,12 @@ def is_held(id_key: bytes, author: Sequence[Any] | None) -> bool:
 class Hold(NamedTuple):
     since_ms: int
     """The log time since which the changes of migrations have been retained without a gap."""
-    periods: tuple[tuple[int, int], ...]
-    """(change log position, expiry time) pairs, oldest first. Each pair covers the log up to the next pair's position.
-    The changes that migrations made in that range are retained until the pair's expiry time.
+    periods: tuple[tuple[int, int, int], ...]
+    """The periods, oldest first: the change log position at which each begins, the time at which its changes expire,
+    and `MachineProgress.held_bytes` at its beginning. A period covers the log up to the next period's position.
     """
+    bytes_max: int = 0
+    """The size limit for the held changes of all periods together."""
 
     @property
     def first(self) -> int:
@@ -55,11 +59,16 @@ class Hold(NamedTuple):
     def until_ms(self) -> int:
         return self.periods[-1][1]
 
-    def extend(self, position: int, until_ms: int) -> Hold:
+    def extend(self, position: int, until_ms: int, held_bytes: int, data_bytes: int) -> Hold:
         """Return a copy that also retains the changes of migrations after `position`, until `until_ms`."""
-        if self.periods and self.until_ms // PERIOD_MS >= until_ms // PERIOD_MS:
-            return self._replace(periods=(*self.periods[:-1], (self.periods[-1][0], max(until_ms, self.until_ms))))
-        return self._replace(periods=(*self.periods, (position, until_ms)))
+        # The limit never shrinks, because an earlier migration may have deleted the documents that justified it.
+        bytes_max, earlier = max(self.bytes_max, CHANGES_BYTES_MAX + DATA_SIZE_FACTOR * data_bytes), self.periods
+        if earlier and self.until_ms // PERIOD_MS >= until_ms // PERIOD_MS:
+            (position, _, held_bytes), until_ms, earlier = earlier[-1], max(until_ms, self.until_ms), earlier[:-1]
+        return Hold(self.since_ms, (*earlier, (position, until_ms, held_bytes)), bytes_max)
+
+    def is_overfull(self, held_bytes: int) -> bool:
+        return held_bytes - self.periods[0][2] > self.bytes_max
 
     def has_expired_period(self, time_ms: int) -> bool:
         return time_ms >= self.periods[0][1]

@@ -217,7 +217,8 @@ class ChangeWriter(NamedTuple):
         order: int = 0,
     ) -> None:
         """Append a change. `old` is the previous stored value. For `order`, see `LoggedChange`."""
-        has_author = self.keeps_history or (self.has_hold and is_held(id_key, staged.author))
+        is_retained = self.has_hold and is_held(id_key, staged.author)
+        has_author = self.keeps_history or is_retained
         if not (self.is_on or has_author):
             return
         staged.charge_effort(CHANGE_LOG_EFFORT)
@@ -250,7 +251,9 @@ class ChangeWriter(NamedTuple):
                 fields += operation if type(operation) is bytes else b"", staged.author, staged.is_atomic
             elif type(operation) is bytes:
                 fields += (operation,)
-        self._append_record(staged, fields)
+        byte_count = self._append_record(staged, fields)
+        if is_retained:
+            staged.progress.held_bytes += byte_count
         if self.keeps_history and (
             not fields[0] & _FEED_FLAGS if id_key else fields[0] & ~_FEED_FLAGS in _NAME_OPERATIONS
         ):
@@ -275,7 +278,8 @@ class ChangeWriter(NamedTuple):
         revision = index * SHARD_NUMBERS + number
         self._append_record(staged, (FOLLOW, 0, "", b"", revision, staged.time_ms, staged.command, None))
 
-    def _append_record(self, staged: StagedWrites, fields: tuple[Any, ...]) -> None:
+    def _append_record(self, staged: StagedWrites, fields: tuple[Any, ...]) -> int:
+        """Append a record to the log, and return the size of its value."""
         progress = staged.progress
         value: bytes = msgpack.packb(fields)
         position = max(progress.change_position, staged.index << REVISION_ORDINAL_BITS) + 1
@@ -287,6 +291,7 @@ class ChangeWriter(NamedTuple):
             progress.change_ms = staged.time_ms
             progress.change_bytes += len(key) + len(value)
             progress.change_digest = (progress.change_digest + digest_of(key, value)) & DIGEST_MASK
+        return len(value)
 
 
 WRITERS: Final[Mapping[tuple[bool, ...], ChangeWriter]] = {

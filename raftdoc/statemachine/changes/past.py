@@ -4,7 +4,8 @@ The first change of a document after that time contains the version that is want
 transaction counts at its commit time, so all groups include it or none does. While history is on, log times are
 advanced so that a commit is no earlier than any shard's PREPARE, and no later than any shard's FINISH. The times of one
 document's changes therefore never decrease. If a shard applied a FINISH before history was on, its history starts no
-earlier than that transaction's commit.
+earlier than that transaction's commit. If the groups' log times are too far apart to be advanced, the times between
+them cannot be read (`ChangeLog.unordered_ms`).
 
 Times are operation times. The times of different groups are comparable only to the millisecond, so a read of a sharded
 database must use the last operation time of a millisecond.

@@ -2,11 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
+from raftdoc.errors import Compacted
+from raftdoc.statemachine.changes.former_names import (
+    FORMER_NAMES_META_NAME,
+    NO_FORMER_NAME,
+    FormerName,
+    decode_former_names,
+)
 from raftdoc.statemachine.changes.log import ChangeView, last_change_ms
 from raftdoc.statemachine.changes.retention import EARLY_COMMIT_META_NAME, ChangeLog, entry_end_position
 from raftdoc.statemachine.changes.times import ChangeTimeline
 from raftdoc.statemachine.database_state import DatabaseState
-from raftdoc.statemachine.operation_time import last_operation_time_at, operation_time
+from raftdoc.statemachine.operation_time import last_operation_time_at, operation_time, operation_time_to_ms
 from raftdoc.statemachine.outcome import ChangesInfo
 
 
@@ -69,6 +78,17 @@ class ChangeLogReads:
         unindexed_ms = last_change_ms(state.engine, state.keys, log, log.first_history)
         commit_ms = int(state.engine.get(state.keys.meta_key(EARLY_COMMIT_META_NAME)) or 0)
         return max(start, last_operation_time_at(max(unindexed_ms or 0, commit_ms)))
+
+    def check_time_ordered(self, time: int) -> None:
+        """Raise Compacted if the groups of the database disagree on which transactions precede an operation time."""
+        unordered_ms = () if self._state.log is None else self._state.log.unordered_ms
+        if unordered_ms and unordered_ms[0] <= operation_time_to_ms(time) <= unordered_ms[1]:
+            raise Compacted(0, 0, "the shards disagree on that time, because the clock of one of them was far off")
+
+    def find_hidden_name(self, may_read: Callable[[str], bool]) -> FormerName:
+        """Return the latest former name of the database that a reader may not read, or else NO_FORMER_NAME."""
+        names = decode_former_names(self._state.engine.get(self._state.keys.meta_key(FORMER_NAMES_META_NAME)))
+        return next((each for each in reversed(names) if not may_read(each.name)), NO_FORMER_NAME)
 
     def changes_info(self) -> ChangesInfo:
         """Return the settings of the change log.

@@ -94,6 +94,10 @@ class ChangeLog(NamedTuple):
     """Whether history has ever been on. If so, trimming a change must also delete its entry in the history index."""
     late: tuple[tuple[int, int], ...] = ()
     """With history: (commit time, log time) pairs for cross-shard commits that this shard logged unusually late."""
+    unordered_ms: tuple[int, ...] = ()
+    """With history: the first and the last of the times at which the database cannot be read, or empty. A transaction
+    had groups whose log times were this far apart, so the groups disagree on when it happened.
+    """
 
     @property
     def keeps_history(self) -> bool:
@@ -121,9 +125,10 @@ class ChangeLog(NamedTuple):
         segments = [(*segment[:3], segment.digest.to_bytes(DIGEST_BYTES, "big")) for segment in self.segments]
         # Omit the trailing fields that are unused, because older cluster versions do not have them.
         later = [self.first_time, self.is_borrowed, self.validated_ms, self.first_history, self.has_versions, self.late]
+        later.append(self.unordered_ms)
         while later and not later[-1]:
             later.pop()
-        record: bytes = msgpack.packb((*self[:-7], segments, *later))
+        record: bytes = msgpack.packb((*self[:-8], segments, *later))
         return record
 
 
@@ -217,7 +222,8 @@ def parse_log(keys: GroupKeys, stored: bytes) -> ChangeLog:
     try:
         log = ChangeLog(*msgpack.unpackb(stored))
         segments = tuple([_decode_segment(*record) for record in log.segments])
-        return log._replace(segments=segments, late=tuple([(commit, logged) for commit, logged in log.late]))
+        late = tuple([(commit, logged) for commit, logged in log.late])
+        return log._replace(segments=segments, late=late, unordered_ms=tuple(log.unordered_ms))
     except (ValueError, TypeError) as error:
         raise StateCorrupt(f"group {keys.group}: the record META {CHANGES_META_NAME!r}: {error}") from error
 

@@ -38,6 +38,13 @@ def record_commit(log: ChangeLog, commit_ms: int, time_ms: int) -> ChangeLog:
     return log._replace(late=tuple(late))
 
 
+def record_unordered(log: ChangeLog, first_ms: int, last_ms: int) -> ChangeLog:
+    """Return `log`, with a range of times added to those at which the database cannot be read."""
+    is_retained = log.unordered_ms and log.unordered_ms[1] >= operation_time_to_ms(log.first_time)
+    times_ms = first_ms, last_ms, *(log.unordered_ms if is_retained else ())
+    return log._replace(unordered_ms=(min(times_ms), max(times_ms)))
+
+
 def find_logged_ms(log: ChangeLog, commit_ms: int) -> int:
     """Return a log time by which this shard had logged its part of every transaction committed up to `commit_ms`.
 

@@ -25,14 +25,18 @@ class Author(NamedTuple):
     is_expiry: bool = False
     is_per_document: bool = False
     """True if the write is a transaction only for internal reasons. History then treats each change as one write."""
+    is_held: bool = False
+    """True if the write belongs to a migration or its undo, and is retained for that: see `changes.hold`."""
 
 
 EXPIRY_AUTHOR: Final = Author(is_expiry=True)
 
 
-def wrap_with_author(command: bytes, user: str, label: str, *, is_per_document: bool = False) -> bytes:
+def wrap_with_author(
+    command: bytes, user: str, label: str, *, is_per_document: bool = False, is_held: bool = False
+) -> bytes:
     """Wrap a command with its author. Outcome: that of the inner command."""
     level = max(command[LEVEL_OFFSET], Feature.HISTORY)
-    author = Author(user, label, is_per_document=True) if is_per_document else (user, label)
+    author = Author(user, label, False, is_per_document, is_held) if is_per_document or is_held else (user, label)
     encoded: bytes = msgpack.packb((Op.AUTHORED.number, level, request_of(command), author, command))
     return encoded

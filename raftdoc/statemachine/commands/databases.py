@@ -26,6 +26,7 @@ class ChangesAction(IntEnum):
     BORROW = 3
     FOLLOW_NEW = 4
     HOLD = 5
+    END_NAME = 6
 
 
 def store_request_value(value: str, idempotency: Idempotency) -> bytes:
@@ -62,6 +63,11 @@ def set_changes(
     """
     needs = SERVED_VERSION_MIN if history is None and action != ChangesAction.HOLD else Feature.HISTORY
     return encode(Op.SET_CHANGES, idempotency, int(action), old, keep_ms, *optional_field(history), needs=needs)
+
+
+def end_name(database: str) -> bytes:
+    """Mark the changes so far as written under this name of the database: see `changes.former_names`. Outcome: ok."""
+    return encode(Op.SET_CHANGES, None, int(ChangesAction.END_NAME), None, None, None, database, needs=Feature.HISTORY)
 
 
 def begin_restore(above: Index, *, idempotency: Idempotency | None = None) -> bytes:

@@ -24,6 +24,7 @@ from raftdoc.statemachine.transactions.locks import CommitDecision, decode_decis
 from raftdoc.statemachine.transactions.prepare import (
     ABORTED,
     RequestPositions,
+    adopt_time,
     is_ended_or_expired,
     record_ended,
     renumber_error,
@@ -36,7 +37,7 @@ def decide(target: DatabaseSlice, command: Command) -> Outcome:
     staged, id = target.staged, command.transaction
     staged.check_effort_budget(len(command.results))
     if type(command.refusal) is int:
-        staged.advance_time(command.refusal)
+        adopt_time(target, command.refusal)
     elif command.refusal is not None:
         # Another group has rejected its share. The error is recorded under the idempotency key, unless the key already
         # has a commit.

@@ -19,9 +19,10 @@ from typing import Any, Final
 import msgpack
 
 from raftdoc.levels import Feature
+from raftdoc.limits import WALL_CLOCK_SKEW_MS_MAX
 from raftdoc.statemachine.changes.log import DELETE, DocumentWrite, MoveRole, encode_transaction_tag, tag_for_member
 from raftdoc.statemachine.changes.retention import EARLY_COMMIT_META_NAME
-from raftdoc.statemachine.changes.times import record_commit
+from raftdoc.statemachine.changes.times import record_commit, record_unordered
 from raftdoc.statemachine.changes.undo import TRANSACTIONS
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
 from raftdoc.statemachine.commands.authors import Author
@@ -69,6 +70,9 @@ ABORTED: Final = "aborted"
 
 KEEPS_HISTORY: Final = "history"
 """A shard that keeps history sets this field in its vote, to require a commit time no earlier than any PREPARE."""
+
+ADOPTED_AHEAD_MS_MAX: Final = 2 * WALL_CLOCK_SKEW_MS_MAX
+"""How far a transaction may advance a group's log time. The clocks of two leaders differ by no more than this."""
 
 LOCK_EFFORT: Final = 10
 """The effort of releasing one lock. See `effort`."""
@@ -309,6 +313,21 @@ def finish(target: DatabaseSlice, command: Command) -> Outcome:
     return Outcome(OK, time_ms=staged.time_ms)
 
 
+def adopt_time(target: DatabaseSlice, time_ms: int) -> bool:
+    """Advance the log time to another group's, unless that is implausibly far ahead. Return whether it was adopted.
+
+    Safety: log time never goes back, and it expires idempotency keys and documents. So one group's wrong time must not
+    spread. History then cannot order the transaction, and rejects reads between the two times instead.
+    """
+    staged, log = target.staged, target.log
+    if time_ms <= staged.time_ms + ADOPTED_AHEAD_MS_MAX:
+        staged.advance_time(time_ms)
+        return True
+    if log is not None and log.keeps_history:
+        target.set_change_log(record_unordered(log, staged.time_ms, time_ms))
+    return False
+
+
 def _release_locks(target: DatabaseSlice, id: bytes, record: PreparedTransaction, verdict: Verdict) -> None:
     staged = target.staged
     # The commit time comes from another leader's clock, so it could put a document's changes out of order. With
@@ -316,7 +335,7 @@ def _release_locks(target: DatabaseSlice, id: bytes, record: PreparedTransaction
     # the commit time only if it lies between the PREPARE and now.
     has_time = not isinstance(verdict, bool)
     if has_time and (log := target.log) is not None and log.keeps_history:
-        staged.advance_time(commit_ms := operation_time_to_ms(verdict))
+        has_time = adopt_time(target, commit_ms := operation_time_to_ms(verdict))
         # If this shard logs the writes long after the commit time, record the delay. An undo that selects the
         # transaction by its commit time then knows how far to read this shard's change log.
         if (updated := record_commit(log, commit_ms, staged.time_ms)) is not log:

@@ -93,7 +93,7 @@ def _undo_last(
     id, run = record["_id"], database._portal.run
     restorations, conflicts = _plan_definitions(database, record, wins)
     selection = Selection(build_label(id), since_ms=record["undo"]["until_ms"] - CHANGES_HOLD_MS)
-    with closing(Undo(database, selection, wins)) as undo:
+    with closing(Undo(database.with_options(hold=lease is not None), selection, wins)) as undo:
         # If an earlier attempt reached the phase that restores options and indexes, the documents are already reverted.
         # Don't plan them again: that phase may have dropped a collection, which would make planning fail.
         has_documents, documents = record.get("is_undoing") != _DEFINITIONS, UndoReport(undo.label)
@@ -141,8 +141,8 @@ def _check_held(database: Database, record: Document) -> None:
     hold, needed = database.info().get("hold"), record["undo"]
     if hold is None or hold["since_ms"] != needed["since_ms"] or time.time() * 1000 >= needed["until_ms"]:
         raise InvalidUse(
-            f"the change log no longer retains the old documents of {record['_id']}: a week has passed, the log was "
-            "deleted, or this database is a copy"
+            f"the change log no longer retains the old documents of {record['_id']}: a week has passed, they were too "
+            "large, the log was deleted, or this database is a copy"
         )
 
 

@@ -180,8 +180,7 @@ class Undo:
         end = database.snapshot()
         held = partial(watch, filter=None, snapshot=False, resume_after="start", previous=True, until=end, held=True)
         obstacles = Obstacles(database, self._writes, dropped_indexes)
-        # Unlike `plan`, trust the lists of undone writes from all users. A user who could forge such a list could just
-        # as well edit the migration's record.
+        # Unlike `plan`, trust the lists of undone writes from all users. Only a user who may migrate has changes held.
         changes = Watch(database._portal, held)._read_ahead(FEED_BATCH_S)
         self._writes.load(changes, list_unique_values=obstacles.list_unique_values)
         return self._plan_writes(obstacles, show)

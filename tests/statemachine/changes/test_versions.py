@@ -11,7 +11,7 @@ from raftdoc.document import id_key
 from raftdoc.limits import CHANGES_HOLD_MS
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.statemachine import commands
-from raftdoc.statemachine.changes import log
+from raftdoc.statemachine.changes import hold, log
 from raftdoc.statemachine.changes.hold import PERIOD_MS, is_held
 from raftdoc.statemachine.changes.log import LoggedChange
 from raftdoc.statemachine.changes.retention import ChangeLog, ChangeLogLimits, ChangeLogSegment, trim_expired
@@ -33,7 +33,8 @@ HOLD = commands.set_changes(ChangesAction.HOLD)
 
 
 def put(id: str, number: int, label: str = "step", **options: Any) -> bytes:
-    return wrap_with_author(commands.put("c", id, document(id, number), **options), "ada", f"{label} {number}")
+    command = commands.put("c", id, document(id, number), **options)
+    return wrap_with_author(command, "ada", f"{label} {number}", is_held=label == "migration")
 
 
 def read_versions(runner: MachineRunner, id: str) -> list[LoggedChange]:
@@ -133,6 +134,29 @@ def test_hold_retains_only_the_changes_of_migrations_and_each_for_a_week(
             extra = count_keys(held, KeyKind.CHANGE) - count_keys(plain, KeyKind.CHANGE)
             assert extra == len(numbers) + (1 in numbers)
     assert held.machine.changes.changes_info() == plain.machine.changes.changes_info()
+
+
+@pytest.mark.parametrize("label", ["migration 1_fix", "undo 1"])
+def test_label_does_not_make_a_change_held(label: str) -> None:
+    runner = MachineRunner()
+    runner.run(HOLD)
+    runner.run(put("a", 1, label))
+    assert read_held(runner) == []
+
+
+def test_hold_ends_when_its_unexpired_changes_exceed_the_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(hold, "CHANGES_BYTES_MAX", 2000)
+    runner = MachineRunner()
+    for day in range(30):
+        runner.run(HOLD, time_ms=(time_ms := 1 + day * 24 * HOUR_MS))
+        runner.run(put("a", day, "migration"), *[put("b", day)] * 50, time_ms=time_ms)
+        runner.machine = DatabaseMachine(runner.engine, KEYS)
+    assert (runner.machine.changes.changes_info().hold[0], len(read_held(runner))) == (1, 7)
+    for number in range(40):
+        runner.run(put("a", number, "migration"), time_ms=time_ms)
+    assert runner.machine.changes.changes_info().hold is None
+    assert count_keys(runner, KeyKind.CHANGE) == 0
+    assert runner.machine.digest() == recompute_digest(runner.engine, KEYS)
 
 
 def test_idle_group_deletes_its_held_changes() -> None:

@@ -1,0 +1,41 @@
+"""The names that a database had before it was renamed, each with the part of the change log written under it. No I/O.
+
+Grants belong to names, and the change log has documents that were changed or deleted before a rename. So those changes
+are shown only to a reader who may also read the former name. A rename marks each group's log before it changes the
+catalog. If the rename then fails, the mark has the present name, and hides nothing.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+import msgpack
+
+FORMER_NAMES_META_NAME: Final = "former_names"
+FORMER_NAMES_MAX: Final = 16
+"""Beyond this many names, the oldest are merged under the empty name, which needs a grant for all databases."""
+
+
+class FormerName(NamedTuple):
+    name: str
+    position: int
+    """The change log position up to which the database had the name."""
+    time_ms: int
+    """The log time at that position."""
+
+
+NO_FORMER_NAME: Final = FormerName("", 0, 0)
+
+
+def decode_former_names(stored: bytes | None) -> list[FormerName]:
+    """Return the names in a META record, oldest first."""
+    return [] if stored is None else [*map(FormerName._make, msgpack.unpackb(stored))]
+
+
+def add_former_name(stored: bytes | None, added: FormerName) -> bytes:
+    """Return a META record with one more name."""
+    names = [*[each for each in decode_former_names(stored) if each.name != added.name], added]
+    if len(names) > FORMER_NAMES_MAX:
+        names[:2] = [names[1]._replace(name="")]
+    record: bytes = msgpack.packb(names)
+    return record
