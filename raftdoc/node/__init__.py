@@ -1,7 +1,7 @@
 """The node runs many replicas on one event loop, with one fsync per cycle. It executes what the Raft cores decide.
 
     node       the hosted replicas, and the queues through which events and requests reach them
-    cycle      one pass of the main loop, which drives all replicas
+    cycle      one pass of the main loop, which drives all replicas; `cycle_scheduler` decides when
     replica    one group's Raft core, state machine and waiting requests
 
 The other modules, by subject:

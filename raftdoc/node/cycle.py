@@ -80,7 +80,8 @@ class CycleRunner:
         self._on_applied = on_applied
         self._heavy = HeavyCycles(node.tenants, node.run_cycle)
 
-    def run(self) -> None:
+    def run(self) -> bool:
+        """Run one cycle. Return whether work is left that did not fit into it."""
         node = self._node
         now_ns = node.clock.now_ns()
         node.metrics.cycles.value += 1
@@ -115,6 +116,8 @@ class CycleRunner:
         snapshots = self._snapshots
         if (snapshots.receiver.streams or snapshots.sender.streams) and snapshots.run_cycle(now_ns):
             node.schedule_cycle()
+            return True
+        return bool(node.touched)
 
     def _process_durable_frames(self, now_ns: int) -> None:
         node = self._node
@@ -365,7 +368,7 @@ class CycleRunner:
 class HeavyCycles:
     """Tracks the replicas that skip the proposals and the apply of ordinary cycles, because their tenant is heavy."""
 
-    def __init__(self, ledger: CpuLedger, run_cycle: Callable[[], None]) -> None:
+    def __init__(self, ledger: CpuLedger, run_cycle: Callable[[], object]) -> None:
         self._tenants = ledger.by_group
         self._run_cycle = run_cycle
         self._deferred: dict[Tenant, dict[GroupId, Replica]] = {}

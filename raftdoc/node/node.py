@@ -24,6 +24,7 @@ from raftdoc.node.admission import RequestAdmission, check_admission
 from raftdoc.node.applying import PeerApplyTracker
 from raftdoc.node.clock import Clock
 from raftdoc.node.cluster_clock import ClusterClock
+from raftdoc.node.cycle_scheduler import CycleScheduler
 from raftdoc.node.digests import DigestChecker
 from raftdoc.node.disk_reserve import DiskReserve
 from raftdoc.node.executors import Executors
@@ -115,7 +116,6 @@ class Node:
         self.metrics, self.admission = metrics, RequestAdmission(self.tenants, clock.now_ns, metrics)
         self.health = HealthMonitor(clock, log, election_timeout_ms)
         self.reserve = DiskReserve(node, self.health, self.loads, self.is_peer_responsive)
-        self.is_draining = False
         self.level = SERVED_VERSION_MIN
         """The cluster version, according to the local catalog."""
         self.access_index = Index(0)
@@ -133,7 +133,8 @@ class Node:
         self._loop = asyncio.get_running_loop()
         self.executors = Executors(self._loop, metrics.prefetched_keys)
         self.fairness = FairScheduler(self.tenants, self._loop)
-        self._is_scheduled = self.is_closed = self.is_tick_due = False
+        self._cycles = CycleScheduler(self.run_cycle, self._may_postpone_cycle, clock.cpu_ns)
+        self.is_draining = self.is_closed = self.is_tick_due = False
         self.inbox: list[tuple[NodeId, list[tuple[GroupId, Any]]]] = []
         self.durable: list[LogWriteTicket] = []
         self.records: list[LogRecord] = []
@@ -157,7 +158,7 @@ class Node:
 
     # Inputs from other components -----------------------------------------------------------------
 
-    def start(self, persister: Persister, snapshots: SnapshotHost, execute_cycle: Callable[[], None]) -> None:
+    def start(self, persister: Persister, snapshots: SnapshotHost, execute_cycle: Callable[[], bool]) -> None:
         """Attach the parts that are built on top of the node. Call this before anything schedules a cycle."""
         self._persister, self.snapshots, self._execute_cycle = persister, snapshots, execute_cycle
 
@@ -258,9 +259,12 @@ class Node:
         self.schedule_cycle()
 
     def schedule_cycle(self) -> None:
-        if not self._is_scheduled and not self.is_closed:
-            self._is_scheduled = True
-            self._loop.call_soon(self.run_cycle)
+        if not self._cycles.is_scheduled and not self.is_closed:
+            self._cycles.schedule()
+
+    def _may_postpone_cycle(self) -> bool:
+        # While a tenant is heavy, `fairness` decides the order of the work.
+        return self.admission.saturated_ticks > 0 and not self.is_tick_due and not self.fairness.backlogs
 
     @property
     def awake_replicas(self) -> Mapping[GroupId, Replica]:
@@ -271,7 +275,7 @@ class Node:
     def has_pending_responses(self) -> bool:
         """Whether a client or a peer still waits for this node, or a response has not been sent yet."""
         return (
-            self._is_scheduled
+            self._cycles.is_scheduled
             or any(replica.proposals.waiting_count for replica in self.awake_replicas.values())
             or any(listener.has_pending_responses for listener in self._peer_listeners)
         )
@@ -571,12 +575,13 @@ class Node:
         self.executors.close()
         self.fairness.close()
 
-    def run_cycle(self) -> None:
-        self._is_scheduled = False
+    def run_cycle(self) -> bool:
+        """Run a cycle now. Return whether work is left that did not fit into the cycle."""
         if self.is_closed:
-            return
+            return False
         try:
-            self._execute_cycle()
+            return self._execute_cycle()
         except Exception as error:  # noqa: BLE001  # Edge: a replica in an unknown state must not go on.
             self.is_closed = True
             self._on_fatal(error)
+            return False

@@ -123,10 +123,11 @@ class ObservedNode(Node):
         self._watcher = watcher
         self._process = process
 
-    def start(self, persister: Persister, snapshots: SnapshotHost, execute_cycle: Callable[[], None]) -> None:
-        def execute_and_report() -> None:
-            execute_cycle()
+    def start(self, persister: Persister, snapshots: SnapshotHost, execute_cycle: Callable[[], bool]) -> None:
+        def execute_and_report() -> bool:
+            has_work_left = execute_cycle()
             self._watcher.on_cycle_end(self._process)
+            return has_work_left
 
         super().start(persister, snapshots, execute_and_report)
 

@@ -1,0 +1,66 @@
+"""Decides when the next cycle starts.
+
+Much of a cycle's cost does not depend on how many requests it serves: an entry and an engine write for each group, a
+frame for each peer, and a log write. With many groups, a cycle in every iteration of the event loop has one or two
+commands for each entry, and a saturated node spends a fifth of its time on that overhead.
+
+So a saturated node first runs its other work, which adds requests to the coming cycle. The node never sleeps for this:
+the cycle starts after the first iteration that had nothing else to do. Other nodes start a cycle immediately.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from raftdoc.limits import NS_PER_MS, NS_PER_US
+
+IDLE_ITERATION_NS_MAX: Final = 60 * NS_PER_US
+"""An iteration that used less CPU time than this has found no work. An empty one takes about 10 us."""
+OTHER_WORK_RATIO_MAX: Final = 4
+"""A cycle is postponed only until the work since the last cycle has cost this many times as much as that cycle.
+
+Cycles that take less than a fifth of the time have little to save. So a few writes beside a flood of reads barely wait.
+"""
+OTHER_WORK_NS_MAX: Final = 10 * NS_PER_MS
+"""The most work for which a cycle is postponed. It is well below a tick, so heartbeats and leases are unaffected."""
+
+
+class CycleScheduler:
+    """All durations are CPU time of the event loop's thread, which does not advance while a cycle waits for a disk."""
+
+    def __init__(
+        self, run_cycle: Callable[[], bool], may_postpone: Callable[[], bool], cpu_ns: Callable[[], int]
+    ) -> None:
+        """`run_cycle` returns whether work is left that did not fit into the cycle. Such work is not postponed."""
+        self._run_cycle = run_cycle
+        self._may_postpone = may_postpone
+        self._cpu_ns = cpu_ns
+        self._loop = asyncio.get_running_loop()
+        self.is_scheduled = False
+        self._due_ns = 0
+        """The next cycle may be postponed until this CPU time. 0 if it must start immediately."""
+        self._checked_ns = 0
+
+    def schedule(self) -> None:
+        """Schedule a cycle. The caller has checked `is_scheduled`."""
+        self.is_scheduled = True
+        if self._due_ns:
+            self._checked_ns = self._cpu_ns()
+        self._loop.call_soon(self._run_or_postpone)
+
+    def _run_or_postpone(self) -> None:
+        if not self._may_postpone():
+            self.is_scheduled, self._due_ns = False, 0
+            self._run_cycle()
+            return
+        now_ns = self._cpu_ns()
+        if now_ns < self._due_ns and now_ns - self._checked_ns > IDLE_ITERATION_NS_MAX:
+            self._checked_ns = now_ns
+            self._loop.call_soon(self._run_or_postpone)
+            return
+        self.is_scheduled, self._due_ns = False, 0
+        if not self._run_cycle():
+            self._checked_ns = ended_ns = self._cpu_ns()
+            self._due_ns = ended_ns + min(OTHER_WORK_RATIO_MAX * (ended_ns - now_ns), OTHER_WORK_NS_MAX)
