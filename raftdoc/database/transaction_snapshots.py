@@ -156,9 +156,10 @@ class TransactionSnapshots:
             return False
         with suppress(Compacted, NotFound, Resharded):
             for group, index in served.items():
-                if oldest.get(group, index) == index == at[group]:
-                    continue
                 replica = self._directory.group_replica(group)
+                # Safety: with shards, a read also sees the committed transactions that are only prepared at its index.
+                if oldest.get(group, index) == index == at[group] and (len(at) == 1 or _is_settled_at(replica, index)):
+                    continue
                 if (
                     replica is None
                     or not at[group] <= oldest.get(group, index) <= index <= replica.machine.applied_index
@@ -180,9 +181,7 @@ class TransactionSnapshots:
             if _is_surely_unchanged(database_machine(replica), collection, index):
                 return True
             read = read._replace(check=(kind, subject, ((replica.group, index),), *rest))
-            command = _encode_checks([restrict_check_to_rights(request, database, read)])
-            with closing(database_machine(replica).open_draft()) as draft:
-                return bool(draft.validate_inline(command))
+            return bool(_validate_inline(request, database, replica, [read]))
         if not argument and request.caller is not None and request.caller.rights.may_hide(database, collection):
             # Safety: the result would reveal whether a hidden document exists.
             return False
@@ -215,6 +214,10 @@ class TransactionSnapshots:
         # Safety: the checks run after the snapshot is taken, so they must also vouch for the time in between.
         if not all(map(_holds_throughout, checks)):
             return ()
+        # A local replica often shows that a query is outdated, which saves a snapshot and a commit in every shard.
+        for shard in filter(None, self._standstill.list_local_shards(database)):
+            if _validate_inline(request, database, shard, _select_validatable(shard, checks)) is False:
+                return ()
         snapshot = await self.take_from_local_shards(request, database) if checks else ()
         if not snapshot and (not checks or self._may_use_change_log(database)):
             snapshot = (await self._history.take_snapshot(request, database)).indexes
@@ -239,8 +242,36 @@ class TransactionSnapshots:
         return ()
 
 
+def _is_settled_at(replica: Replica | None, index: Index) -> bool:
+    """Return whether a shard is known to have had no prepared transaction at a log index."""
+    return replica is not None and replica.machine.applied_index == index and not database_machine(replica).prepared
+
+
+def _validate_inline(
+    request: Request, database: str, replica: Replica, checks: Sequence[TransactionCheck]
+) -> bool | None:
+    """Return whether checks pass in the present state of a replica, or None if finding out would take long."""
+    if not checks:
+        return True
+    command = _encode_checks([restrict_check_to_rights(request, database, each) for each in checks])
+    with closing((machine := database_machine(replica)).open_draft()) as draft:
+        # Safety: if a prepared transaction has committed, queries see its writes before the change log has them.
+        draft.respect_locks(machine.prepared)
+        return draft.validate_inline(command)
+
+
+def _select_validatable(shard: Replica, checks: Sequence[TransactionCheck]) -> list[TransactionCheck]:
+    """Return the checks of those queries that have read a shard in a state that its replica can compare with."""
+    if len(checks) > ON_LOOP_STEPS_MAX or not database_machine(shard).keeps_old_documents:
+        return []
+    queries = [(each, dict(each.check[2]).get(shard.group)) for each in checks if each.check[0] == CheckKind.SINCE]
+    return [each for each, index in queries if isinstance(index, int) and index <= shard.machine.applied_index]
+
+
 def _is_surely_unchanged(machine: DatabaseMachine, collection: str, index: Index) -> bool:
     """Return whether a brief scan of a shard's undo log shows that a collection is unchanged since `index`."""
+    if any(name == collection for locks in machine.prepared.values() for name, _ in locks.documents):
+        return False
     with suppress(Compacted):
         records = machine.list_undo_records(index, INLINE_RECORDS_MAX)
         return len(records) < INLINE_RECORDS_MAX and all(record[1] != collection for record in records)

@@ -29,7 +29,9 @@ from raftdoc.statemachine.effort import UNLIMITED_EFFORT, EffortExceeded
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.reader import DatabaseReader
 from raftdoc.statemachine.refusal import CommandRejected, RetryableConflict
+from raftdoc.statemachine.staging import TransactionLocks
 from raftdoc.statemachine.transactions.handlers import validate_checks
+from raftdoc.statemachine.transactions.locks import validate_against_locks
 from raftdoc.storage.engine import Engine, EngineReads, EngineSnapshot
 from raftdoc.storage.overlay import OverlaidSnapshot
 
@@ -241,7 +243,17 @@ class Draft:
     def validate(self, command: bytes) -> bool:
         """Return whether the checks of a TRANSACTION command pass. Afterwards the draft can only be closed."""
         self._target.log = self._log
-        return validate_checks(self._target, decode(command)) is None
+        decoded = decode(command)
+        try:
+            if self._target.staged.prepared:
+                validate_against_locks(self._target, decoded)
+        except RetryableConflict:
+            return False
+        return validate_checks(self._target, decoded) is None
+
+    def respect_locks(self, prepared: Mapping[bytes, TransactionLocks]) -> None:
+        """Make `validate` also fail the checks that one of the `prepared` transactions would fail if it committed."""
+        self._target.staged.prepared = prepared
 
     def has_changed(self, reads: Iterable[Sequence[Any]]) -> bool:
         """Return whether a logged change invalidates any read, given as the arguments of `build_read_to_validate`."""

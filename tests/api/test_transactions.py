@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 import orjson
 import pytest
 import pytest_asyncio
+
+from raftdoc.database.reads.documents import DocumentReads
+from raftdoc.database.transactions.coordinator import TwoPhaseCoordinator
 
 from .conftest import SMALL, Api
 from .observed import ObservedDatabase
@@ -210,6 +214,31 @@ async def test_a_snapshot_moves_forward_only_while_the_checks_hold(stock: Api) -
         assert (await stock("POST", "/v1/dbs/shop/snapshots", {"checks": checks})).status == status
     for token in ("1:99999", "99:1", "1:1,2:2"):
         assert (await stock("GET", f"{STOCK}/pen", prefer=f'snapshot="{token}"'))["Raftdoc-Snapshot"] == "changed"
+
+
+@pytest.mark.parametrize("has_other_write", [False, True])
+async def test_query_that_saw_an_unfinished_commit_does_not_hold_in_an_earlier_snapshot(
+    shop: Api, monkeypatch: pytest.MonkeyPatch, has_other_write: bool
+) -> None:
+    accounts, ids = "/v1/dbs/wide/collections/accounts", "abcdefgh"
+    await shop("PUT", "/v1/dbs/wide", {"parts": 4})
+    for id in ids:
+        await shop("PUT", f"{accounts}/docs/{id}", {"n": 0})
+    at = (await shop("POST", "/v1/dbs/wide/snapshots", {})).json()["at"]
+
+    async def query(filter: Any) -> tuple[int, str]:
+        found = await shop("POST", f"{accounts}/query", {"filter": filter}, prefer=f'read-set, snapshot="{at}"')
+        return len(found.json()["documents"]), found["Raftdoc-Snapshot"]
+
+    monkeypatch.setattr(TwoPhaseCoordinator, "_broadcast_decision", lambda *_, **__: asyncio.sleep(0))
+    writes = [{"collection": "accounts", "replace": {"_id": id, "document": {"n": 1}}} for id in ids]
+    assert (await shop("POST", "/v1/dbs/wide/txn", {"writes": writes})).status == 200
+    # Only a commit that is decided after the query has read the shards is still unfinished in its snapshot.
+    monkeypatch.setattr(DocumentReads, "_may_miss_committed_writes", lambda *_: False)
+    if has_other_write:
+        await shop("PUT", "/v1/dbs/wide/collections/other/docs/a", {})
+    assert await query({"n": 1}) == (len(ids), "changed")
+    assert await query({"n": 2}) == (0, at)
 
 
 async def test_pending_duplicate_of_a_value_in_another_shard_fails_the_read(shop: Api) -> None:
