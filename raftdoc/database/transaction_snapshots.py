@@ -147,7 +147,7 @@ class TransactionSnapshots:
         return await self._standstill.try_take_locally(self._build_short_request(request), database)
 
     def holds_at(self, request: Request, database: str, snapshot: Snapshot, checks: Sequence[TransactionCheck]) -> bool:
-        """Return whether a read that has just been served would have had the same result in an earlier snapshot.
+        """Return whether a read that has just been served would have had the same result in a snapshot.
 
         `checks` describe the read. Also return False if finding out would take over a millisecond.
         """
@@ -160,27 +160,26 @@ class TransactionSnapshots:
                 # Safety: with shards, a read also sees the committed transactions that are only prepared at its index.
                 if oldest.get(group, index) == index == at[group] and (len(at) == 1 or _is_settled_at(replica, index)):
                     continue
-                if (
-                    replica is None
-                    or not at[group] <= oldest.get(group, index) <= index <= replica.machine.applied_index
-                ):
+                if replica is None or max(index, at[group]) > replica.machine.applied_index:
                     return False
-                if not all(self._holds_at(request, database, replica, at[group], check) for check in checks):
+                since = min(at[group], oldest.get(group, index))
+                if not all(self._holds_at(request, database, replica, at[group], since, each) for each in checks):
                     return False
             return True
         return False
 
     def _holds_at(
-        self, request: Request, database: str, replica: Replica, index: Index, read: TransactionCheck
+        self, request: Request, database: str, replica: Replica, index: Index, since: Index, read: TransactionCheck
     ) -> bool:
+        """Return whether a read holds at `index`. `since` is the earlier of that and the state that served the read."""
         collection, _, (kind, subject, argument, *rest) = read
         if kind == CheckKind.SINCE:
             # First see in the undo log whether the collection is unchanged. The check below fails for a filter that is
             # too large to evaluate inline. The snapshot would then be advanced needlessly, which adds log entries, and
             # those would make the next read advance it again.
-            if _is_surely_unchanged(database_machine(replica), collection, index):
+            if _is_surely_unchanged(database_machine(replica), collection, since):
                 return True
-            read = read._replace(check=(kind, subject, ((replica.group, index),), *rest))
+            read = read._replace(check=(kind, subject, ((replica.group, since),), *rest))
             return bool(_validate_inline(request, database, replica, [read]))
         if not argument and request.caller is not None and request.caller.rights.may_hide(database, collection):
             # Safety: the result would reveal whether a hidden document exists.

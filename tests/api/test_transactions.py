@@ -10,7 +10,9 @@ import pytest
 import pytest_asyncio
 
 from raftdoc.database.reads.documents import DocumentReads
+from raftdoc.database.transaction_snapshots import TransactionSnapshots
 from raftdoc.database.transactions.coordinator import TwoPhaseCoordinator
+from tests.database.world import InProcessCluster
 
 from .conftest import SMALL, Api
 from .observed import ObservedDatabase
@@ -239,6 +241,34 @@ async def test_query_that_saw_an_unfinished_commit_does_not_hold_in_an_earlier_s
         await shop("PUT", "/v1/dbs/wide/collections/other/docs/a", {})
     assert await query({"n": 1}) == (len(ids), "changed")
     assert await query({"n": 2}) == (0, at)
+
+
+@pytest.mark.parametrize("write_count", [1, 2])
+async def test_first_query_that_a_write_overtakes_gets_a_later_snapshot_if_it_holds_there(
+    world: InProcessCluster, shop: Api, monkeypatch: pytest.MonkeyPatch, write_count: int
+) -> None:
+    accounts, take = "/v1/dbs/wide/collections/accounts", TransactionSnapshots.take_from_local_shards
+    await shop("PUT", "/v1/dbs/wide", {"parts": 4})
+    await shop("PUT", f"{accounts}/docs/a", {"n": 0})
+    await shop("POST", "/v1/dbs/wide/snapshots", {})
+    numbers = [*range(1, write_count + 1)]
+
+    async def take_then_write(*arguments: Any) -> Any:
+        snapshot = await take(*arguments)
+        if numbers:
+            document = orjson.dumps({"_id": "a", "n": numbers.pop(0)})
+            await world.database("n1").put_document(
+                world.request(), "wide", "accounts", "a", document, if_match=None, if_none_match=False
+            )
+        return snapshot
+
+    monkeypatch.setattr(TransactionSnapshots, "take_from_local_shards", take_then_write)
+    found = await shop("POST", f"{accounts}/query", {}, prefer="read-set, snapshot")
+    assert found.json()["documents"] == [{"_id": "a", "n": 1}]
+    assert (found["Raftdoc-Snapshot"] == "none") == (write_count == 2)
+    if write_count == 1:
+        again = await shop("POST", f"{accounts}/query", {"at": found["Raftdoc-Snapshot"]})
+        assert again.json()["documents"] == found.json()["documents"]
 
 
 async def test_pending_duplicate_of_a_value_in_another_shard_fails_the_read(shop: Api) -> None:

@@ -52,13 +52,14 @@ async def read_and_compare(
     if token is None:
         known = await snapshots.take_from_local_shards(call.request, name) or None
 
-    def report(result: T | None) -> None:
-        if (
-            known
-            and (checks := checks_of(result)) is not None
-            and snapshots.holds_at(call.request, name, known, checks)
-        ):
-            verdict = format_snapshot(known)
+    async def report(result: T | None) -> None:
+        snapshot, checks = known, checks_of(result) if known else None
+        if snapshot and checks is not None and not snapshots.holds_at(call.request, name, snapshot, checks):
+            # A write came between the snapshot and the read. A first read can still use a snapshot from after it.
+            snapshot = await snapshots.take_from_local_shards(call.request, name) if token is None else ()
+            snapshot = snapshot if snapshots.holds_at(call.request, name, snapshot, checks) else ()
+        if snapshot and checks is not None:
+            verdict = format_snapshot(snapshot)
         elif token is not None:
             verdict = "changed"
         else:
@@ -69,7 +70,7 @@ async def read_and_compare(
         result = await read(call.request)
     except NotFound as error:
         if error.what == "collection":
-            report(None)
+            await report(None)
         raise
-    report(result)
+    await report(result)
     return result

@@ -27,8 +27,11 @@ from raftdoc.routing.retries import ROUTING_ERRORS
 Snapshot: TypeAlias = tuple[tuple[GroupId, Index], ...]
 """The last included entry of each group, primary shard first."""
 
-LOCAL_ATTEMPTS_MAX: Final = 3
-"""The first attempt lets the replicas catch up, and the second one finishes the transactions that this has revealed."""
+LOCAL_ATTEMPTS_MAX: Final = 5
+"""The first attempt lets the replicas catch up, and the second one finishes the transactions that this has revealed.
+
+Under steady cross-shard commits, about every second attempt finds another unfinished one. Giving up can cost a rerun.
+"""
 LOCAL_BACKOFF_NS: Final = 100 * NS_PER_MS
 """How long to stop trying to take a snapshot of idle local shards, after all attempts have found them busy.
 
