@@ -92,10 +92,7 @@ class Slot:
     continues_transaction: bool = False
     """True for a transaction's later statements, and for its reruns. Only the node that received them queues them."""
     queue: RequestQueue | None = None
-    """True for a transaction's statements after the first, and for a retried transaction.
-
-    Such a request may queue on the node that received it, but not again on a peer that it is forwarded to.
-    """
+    """The queue whose concurrency limit applies to the request. Set only while the request is queued or running."""
     queued_ns: int = 0
     started_ns: int = 0
 
@@ -106,6 +103,11 @@ class Slot:
     def has_only_queued(self) -> bool:
         """Whether the request has waited, but never started. The slow log omits these: they would evict all others."""
         return self.queued_ns > 0 and not self.started_ns
+
+    def on_lost_race(self) -> None:
+        """Record that a concurrent write has invalidated the request's work. Its lane may then admit fewer requests."""
+        if self.queue is not None:
+            self.queue.lane.on_competition()
 
 
 NO_SLOT: Final = Slot()
@@ -137,7 +139,6 @@ class RequestQueue:
     operation: str
     lane: Lane = field(default_factory=Lane)
     waiters: OrderedDict[Slot, _Waiter] = field(default_factory=OrderedDict)
-    """The queue whose concurrency limit applies to the request. Set only while the request is queued or running."""
     is_full: bool = False
     """True if the waiters lack slots, so that a new request must not overtake them. Otherwise they start shortly."""
     since_ns: int = 0
@@ -221,6 +222,8 @@ class RequestAdmission:
         is_wasted = has_left or has_timed_out
         if slot not in queue.waiters:
             took_ns = now_ns - slot.started_ns
+            if self._ledger.thread_job_count:
+                queue.lane.on_competition()
             queue.lane.on_finished(took_ns, is_wasted=is_wasted, is_saturated=self._limiting_ticks > 0)
         else:
             self._remove_waiter(queue, slot, now_ns).due.cancel()

@@ -19,9 +19,14 @@ from typing import Final
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 
 USUAL_LIMIT: Final = 32
-"""The initial limit. Unless callers leave, it is also the lowest one for requests that are slow even when alone."""
-SHORT_REQUESTS_LIMIT: Final = 8
-"""The lowest limit for short requests unless callers leave. More of them only compete for the same documents."""
+"""The initial limit, and normally the lowest one unless callers leave.
+
+Concurrent requests share log entries, frames and fsyncs. With a lower limit, each would need more CPU time.
+"""
+COMPETING_LIMIT: Final = 8
+"""The lowest limit for short requests that compete for documents or threads, and so gain nothing from concurrency."""
+COMPETING_REQUESTS: Final = 4 * USUAL_LIMIT
+"""After a sign of competition, COMPETING_LIMIT applies until this many more requests have finished."""
 LIMIT_MIN: Final = 2
 SLOWDOWN_NS_MAX: Final = 50 * NS_PER_MS
 """A request is slow if it takes this much longer than the fastest one. It spans dozens of cycles and query slices."""
@@ -52,15 +57,23 @@ class Lane:
     latency_ns: int = 0
     """The mean time that recent requests were in progress."""
     patience_ns: float = PATIENCE_NS_MAX
+    competing_count: int = 0
+    """For how many more requests the lane counts as competing."""
 
     @property
     def is_patient(self) -> bool:
         """Whether callers have rarely left."""
         return self.patience_ns > PATIENCE_NS_MAX / 2
 
+    def on_competition(self) -> None:
+        """Record that a request has been slowed down by others in a way that batching cannot make up for."""
+        self.competing_count = COMPETING_REQUESTS
+
     def on_finished(self, took_ns: int, *, is_wasted: bool, is_saturated: bool) -> None:
         """Free the slot of a request, and adapt the limit. `is_wasted` means that nobody waited for its response."""
         self.running_count -= 1
+        if self.competing_count:
+            self.competing_count -= 1
         self.latency_ns += (took_ns - self.latency_ns) // LATENCY_WEIGHT
         if took_ns < self.fastest_ns and not is_wasted:
             self.fastest_ns = took_ns
@@ -68,7 +81,7 @@ class Lane:
             # Fast path: the request was fast, and at most half of the default limit is in use. The rules below would
             # leave the limit unchanged.
             return
-        floor = SHORT_REQUESTS_LIMIT if self.fastest_ns < SLOWDOWN_NS_MAX else USUAL_LIMIT
+        floor = COMPETING_LIMIT if self.competing_count and self.fastest_ns < SLOWDOWN_NS_MAX else USUAL_LIMIT
         if is_wasted:
             if is_saturated and took_ns > SLOWDOWN_NS_MAX:
                 self.limit = max(LIMIT_MIN, min(self.limit, self.running_count + 1) - 1)

@@ -12,7 +12,7 @@ from raftdoc.errors import OverBudget, Unavailable
 from raftdoc.ids import GroupId
 from raftdoc.limits import NS_PER_MS, NS_PER_S, TICK_INTERVAL_MS
 from raftdoc.node.admission import BUSY_LAG_NS_MIN, STARTS_PER_ITERATION_MAX, RequestAdmission, Slot
-from raftdoc.node.lanes import USUAL_LIMIT, Lane
+from raftdoc.node.lanes import COMPETING_LIMIT, USUAL_LIMIT, Lane
 from raftdoc.node.metrics import NodeMetrics
 from raftdoc.node.tenants import CpuLedger
 from raftdoc.routing.requests import Request, RequestReport
@@ -304,3 +304,20 @@ def test_idle_node_does_not_overload_the_peer_that_runs_its_requests(cpu_s, seco
         assert completed * cpu_s / seconds > 0.7
 
     in_virtual_time(scenario)
+
+
+@pytest.mark.parametrize(("is_competing", "limit"), [(False, USUAL_LIMIT), (True, COMPETING_LIMIT)])
+def test_lane_of_slow_requests_narrows_only_while_they_compete(is_competing, limit):
+    lane = Lane(fastest_ns=NS_PER_MS)
+
+    def finish_slow_requests(*, is_competing):
+        for _ in range(2000):
+            lane.running_count = int(lane.limit)
+            if is_competing:
+                lane.on_competition()
+            lane.on_finished(200 * NS_PER_MS, is_wasted=False, is_saturated=True)
+
+    finish_slow_requests(is_competing=is_competing)
+    assert int(lane.limit) == limit
+    finish_slow_requests(is_competing=False)
+    assert int(lane.limit) == USUAL_LIMIT

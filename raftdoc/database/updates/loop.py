@@ -83,6 +83,7 @@ class UpdateLoop:
                     return await self._prepare_and_commit(method)
                 except LostRace:
                     self.lost_count += 1
+                    self.request.slot.on_lost_race()
                     if not self.reservation.try_reuse():
                         return None
         except DeadlineExceeded as error:
