@@ -52,6 +52,7 @@ from typing import Any, Final, Self
 from raftdoc.errors import DiskFailed, DiskFull, Fatal, StateCorrupt
 from raftdoc.limits import BLOCK_CACHE_BYTES, KIB, MIB, STATE_OPEN_FILES_MAX
 from raftdoc.platform.current import system
+from raftdoc.primitives.records import Record, factory
 from raftdoc.storage.engine import (
     EngineBusy,
     KeyChanges,
@@ -75,6 +76,7 @@ try:
         Cache,
         ChecksumType,
         CompactOptions,
+        DataBlockIndexType,
         DBCompressionType,
         Options,
         Rdict,
@@ -118,6 +120,12 @@ COMPACTED_TABLE_PATTERN: Final = re.compile(r"^ (\d+):\d+\[0 \.\. 0\]", re.MULTI
 DELETE_BATCH_KEYS: Final = 1000
 BLOCK_BYTES: Final = 16 * KIB
 """A disk reads this about as fast as 4 KiB. A cold cache then fills with a quarter of the reads."""
+BLOCK_RESTART_KEYS: Final = 4
+"""A block stores one in this many keys in full, and a hash table leads a lookup to the nearest of those keys.
+
+The lookup then steps over the documents in between, each with a miss in the CPU's cache. With RocksDB's default of 16
+and no hash table, fetching a cached document takes nearly half as long again.
+"""
 READAHEAD_BYTES: Final = 256 * KIB
 SHORT_READAHEAD_BYTES: Final = 64 * KIB
 """For scans of unknown length. A disk reads this much about as fast as one block."""
@@ -263,93 +271,57 @@ def _is_within_prefix(start: bytes, stop: bytes, *, reverse: bool) -> bool:
     return len(prefix) == PREFIX_BYTES and (stop.startswith(prefix) or (not reverse and stop == prefix_stop(prefix)))
 
 
-class _UnchangedState:
-    """Serves a snapshot with the faster reads of the current state, for as long as nothing is written.
-
-    Safety: the sequence number was read before the snapshot was taken, and each method reads it again after its read
-    has chosen a state. If it has changed, the method returns None.
-    """
-
-    __slots__ = ("_borrow", "_db", "_sequence_number", "_translated")
-
-    def __init__(self, db: Rdict, borrow: Lock, sequence_number: int, translated: _ErrorTranslator) -> None:
-        self._db = db
-        self._borrow = borrow
-        self._sequence_number = sequence_number
-        self._translated = translated
-
-    def try_get_many(self, keys: Sequence[bytes]) -> list[bytes | None] | None:
-        if self._db.latest_sequence_number() != self._sequence_number or not self._borrow.acquire(blocking=False):
-            return None
-        try:
-            values: list[bytes | None] = self._db.get(list(keys))  # type: ignore[assignment]  # a list for a list
-            return values if self._db.latest_sequence_number() == self._sequence_number else None
-        except Exception as error:
-            self._translated.raise_if_from_rocksdb(error)
-            raise
-        finally:
-            self._borrow.release()
-
-    def try_scan(self, start: bytes, stop: bytes) -> Iterator[tuple[Any, Any]] | None:
-        """Return native items for a long pass. They bypass the block cache, and take half the time of a scan."""
-        options = _build_read_options(stop=stop, readahead=READAHEAD_BYTES)
-        options.fill_cache(False)  # type: ignore[call-arg]  # the stub lacks the argument
-        items = self._db.items(from_key=start, read_opt=options)
-        return items if self._db.latest_sequence_number() == self._sequence_number else None
-
-
-class RocksSnapshot:
+class RocksSnapshot(Record, eq=False):
     """See EngineSnapshot. Its scans share three native iterators, and reposition them.
+
+    Reads of the current state are faster than those of a native snapshot. So a snapshot uses them until it is pinned,
+    and afterwards for as long as nothing is written.
 
     A seek into the *gap* between two live keys skips over all tombstones up to the next key. A query for many deleted
     values would repeat that for each of them. So a snapshot caches the gaps that it hits repeatedly.
     """
 
-    __slots__ = (
-        "_db",
-        "_gaps",
-        "_iterators",
-        "_movers",
-        "_options",
-        "_requested_count",
-        "_seek_counts",
-        "_translated",
-        "_unchanged",
-        "_untracked_seeks_left",
-        "_values",
-    )
+    _db: Rdict
+    _options: Sequence[ReadOptions]
+    """The read options of the iterators _SHORT, _LONG and _UNCONFINED."""
+    _translated: _ErrorTranslator
+    _borrow: Lock
+    _iterators: list[RdictIter | None]
+    """The iterators, which are created on first use or by `pin`. The list is empty once the snapshot is closed."""
+    _movers: list[object]
+    """The scan that last moved each iterator. Any other scan must seek back to its own position."""
+    _pinned: Any = None
+    """The native snapshot, or None before `pin`."""
+    _sequence_number: int = 0
+    """The sequence number of the pinned state."""
+    _requested_count: int = 0
+    _untracked_seeks_left: int = UNTRACKED_SEEKS
+    _gaps: dict[bytes | None, list[tuple[bytes, bytes | None, bytes | None]]] = factory(dict)
+    """The cached gaps in order: the start of each, and the live keys before and after it, if there are any.
 
-    def __init__(
-        self, db: Rdict, options: Sequence[ReadOptions], translated: _ErrorTranslator, unchanged: _UnchangedState
-    ) -> None:
-        """`options` holds the read options of the iterators _SHORT, _LONG and _UNCONFINED, which are created lazily."""
-        self._db, self._options = db, options
-        self._values: Any = db.snapshot()
-        self._iterators: list[RdictIter | None] = [None, None, None]
-        self._unchanged: _UnchangedState | None = unchanged
-        self._requested_count = 0
-        self._untracked_seeks_left = UNTRACKED_SEEKS
-        self._translated = translated
-        self._movers: list[object] = [None, None, None]
-        """The scan that last moved each iterator. Any other scan must seek back to its own position."""
-        self._gaps: dict[bytes | None, list[tuple[bytes, bytes | None, bytes | None]]] = {}
-        """The cached gaps in order: the start of each, and the live keys before and after it, if there are any.
-
-        A confined iterator sees only the keys of one prefix, so each prefix has its own list. None is for _UNCONFINED.
-        """
-        self._seek_counts: dict[tuple[bytes | None, bytes | None, bool], int] = {}
-        """How many seeks into a gap have ended at each key, by prefix and direction."""
+    A confined iterator sees only the keys of one prefix, so each prefix has its own list. None is for _UNCONFINED.
+    """
+    _seek_counts: dict[tuple[bytes | None, bytes | None, bool], int] = factory(dict)
+    """How many seeks into a gap have ended at each key, by prefix and direction."""
 
     def get(self, key: bytes) -> bytes | None:
+        assert self._iterators, "the snapshot is closed"
         # Not a seek, which ignores the bloom filters and reads a block of every level.
         try:
-            value: bytes = self._values[key]
-        except Exception as error:  # The binding raises a bare Exception for a missing key too.
-            assert self._iterators, "the snapshot is closed"
+            value: bytes | None = self._db.get(key) if self._pinned is None else self._pinned[key]
+        except Exception as error:  # A native snapshot raises a bare Exception for a missing key too.
             if error.args == (MISSING_KEY_MESSAGE,):
                 return None
             raise self._translated.translate_and_report(error) from error
         return value
+
+    def _is_current(self) -> bool:
+        """Return whether reads of the current state give this snapshot's values.
+
+        Safety: another thread may write at any time. So the caller checks again after its read has chosen a state.
+        """
+        assert self._iterators, "the snapshot is closed"
+        return self._pinned is None or self._db.latest_sequence_number() == self._sequence_number
 
     def scan(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         if start >= stop:
@@ -357,8 +329,17 @@ class RocksSnapshot:
         return self._scan_reverse(start, stop) if reverse else self._scan_forward(start, stop)
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        values = None if self._unchanged is None or len(keys) < 2 else self._unchanged.try_get_many(keys)
-        return [*map(self.get, keys)] if values is None else values
+        if len(keys) > 1 and self._is_current() and self._borrow.acquire(False):
+            try:
+                values: list[bytes | None] = self._db.get(list(keys))  # type: ignore[assignment]  # a list for a list
+                if self._is_current():
+                    return values
+            except Exception as error:
+                self._translated.raise_if_from_rocksdb(error)
+                raise
+            finally:
+                self._borrow.release()
+        return [*map(self.get, keys)]
 
     def keys(self, start: bytes, stop: bytes, count: int) -> list[bytes]:
         iterator = self._take_iterator(start, stop, count)
@@ -386,7 +367,7 @@ class RocksSnapshot:
             if iterator is None or len(prefix) < PREFIX_BYTES:
                 iterator = self._take_iterator(start, stop, 0 if reverse else count, reverse=reverse)
                 get_key, get_value, step = iterator.key, iterator.value, iterator.prev if reverse else iterator.next
-                key = self._seek(iterator, stop if reverse else start, reverse)
+                key = self._step_or_seek(iterator, stop if reverse else start, reverse)
             elif key is not None and (key > stop if reverse else key < start):
                 # Seek only if the iterator is still before this range. If it is already in or past the range, or at the
                 # end, it can stay.
@@ -441,9 +422,13 @@ class RocksSnapshot:
         return stop
 
     def batches(self, start: bytes, stop: bytes, bytes_min: int) -> Iterator[KeyValueBatch]:
-        assert self._iterators, "the snapshot is closed"
-        items = None if self._unchanged is None or start >= stop else self._unchanged.try_scan(start, stop)
-        for keys, values in group_into_batches(items or (), bytes_min):
+        items: Any = ()  # The stubs of the binding do not describe an iterator of pairs.
+        if self._is_current() and start < stop:
+            # Native items bypass the block cache, and take half the time of a scan.
+            options = _build_read_options(stop=stop, readahead=READAHEAD_BYTES)
+            options.fill_cache(False)  # type: ignore[call-arg]  # the stub lacks the argument
+            items = self._db.items(from_key=start, read_opt=options)
+        for keys, values in group_into_batches(items if self._is_current() else (), bytes_min):
             start = keys[-1] + b"\0"
             yield keys, values
         # Safety: `items` ends silently at a damaged block. This scan then hits the damage, and raises.
@@ -487,6 +472,17 @@ class RocksSnapshot:
                 return
             last = key
             yield key, iterator.value()
+
+    def _step_or_seek(self, iterator: RdictIter, key: bytes, reverse: bool) -> bytes | None:
+        """Like `_seek`. A read often continues where the last one has ended, and a step costs a tenth of a seek."""
+        current: bytes | None = iterator.key()
+        if current is None or key != (current if reverse else current + b"\0"):
+            return self._seek(iterator, key, reverse)
+        if not reverse:
+            iterator.next()
+            if (current := iterator.key()) is None:
+                self._check_status(iterator)
+        return current
 
     def _seek(self, iterator: RdictIter, key: bytes, reverse: bool) -> bytes | None:
         """Seek to a key, or to the nearest one in the given direction, and return the key found.
@@ -535,11 +531,17 @@ class RocksSnapshot:
             iterator.status()
 
     def pin(self) -> None:
-        for number in (_SHORT, _LONG, _UNCONFINED):
-            self._require_iterator(number)
+        assert self._iterators, "the snapshot is closed"
+        db, used = self._db, self._iterators
+        while self._pinned is None:
+            sequence_number, pinned = db.latest_sequence_number(), db.snapshot()
+            iterators = [db.iter(self._options[at]) if each is None else each for at, each in enumerate(used)]
+            # Safety: if another thread wrote meanwhile, the iterators could show different states, so try again.
+            if db.latest_sequence_number() == sequence_number:
+                self._sequence_number, self._pinned, used[:] = sequence_number, pinned, iterators
 
     def close(self) -> None:
-        self._values = self._unchanged = None
+        self._pinned = None
         self._iterators = []
 
     def __enter__(self) -> Self:
@@ -696,18 +698,12 @@ class RocksEngine:
         return chain(filterfalse(last.append, items), self._check_scan_end(last, witness, start, stop))
 
     def snapshot(self, *, is_deferred: bool = False) -> RocksSnapshot:
-        db = self._db
-        while True:
-            sequence_number = db.latest_sequence_number()
-            unchanged = _UnchangedState(db, self._borrow, sequence_number, self._translated)
-            snapshot = RocksSnapshot(db, self._snapshot_options, self._translated, unchanged)
-            if is_deferred:
-                return snapshot
+        snapshot = RocksSnapshot(
+            self._db, self._snapshot_options, self._translated, self._borrow, [None, None, None], [None, None, None]
+        )
+        if not is_deferred:
             snapshot.pin()
-            # Safety: `pin` creates several iterators. If another thread wrote meanwhile, they could show different
-            # states, so try again.
-            if db.latest_sequence_number() == sequence_number:
-                return snapshot
+        return snapshot
 
     def _check_scan_end(
         self, last: deque[tuple[Any, Any]], witness: RdictIter, start: bytes, stop: bytes
@@ -1000,6 +996,8 @@ def _build_table_options(block_cache_bytes: int) -> BlockBasedOptions:
     # entry size, its hash table grows with the contents, instead of taking 4 % of the capacity from the start.
     table.set_block_cache(Cache.new_hyper_clock_cache(block_cache_bytes, 0))
     table.set_block_size(BLOCK_BYTES)
+    table.set_block_restart_interval(BLOCK_RESTART_KEYS)
+    table.set_data_block_index_type(DataBlockIndexType.binary_and_hash())
     table.set_bloom_filter(10, False)
     table.set_cache_index_and_filter_blocks(True)
     # Unpartitioned, a file's index and filter can be megabytes. Once those of all files no longer fit into the cache,
