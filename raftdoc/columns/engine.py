@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
@@ -174,7 +173,7 @@ class _ColumnarRead:
         """Build temporary columns, for this read only, from the documents that the plan's index finds."""
         scan, id_keys = self._scan, list[bytes]()
         yield from scan.context.budget.leave_event_loop()
-        plan = scan.plan if scan.plan.branches else replace(scan.plan, order=None)
+        plan = scan.plan if scan.plan.branches else scan.plan._replace(order=None)
         for chunk in iter_plan_entries(plan, scan.reader, scan.counters):
             id_keys += [entry.id_key for entry in chunk]
             if len(id_keys) > 2 * INDEX_FETCH_DOCUMENTS_MAX:

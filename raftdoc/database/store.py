@@ -55,6 +55,7 @@ from raftdoc.errors import (
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
 from raftdoc.levels import Feature
 from raftdoc.limits import LIST_BYTES_MAX, NS_PER_MS, NS_PER_S
+from raftdoc.primitives.type_tags import TAGS
 from raftdoc.query.collections.options import (
     build_initial_options,
     build_shard_key_error,
@@ -275,6 +276,9 @@ class DocumentStore:
         """
         id = extract_filter_id(filter) if len(filter) == 1 and "_id" in filter else None
         if id is None:
+            for value in filter.values():
+                if type(value) is dict and TAGS.isdisjoint(value):
+                    return None
             return self.get_by_unique(request, database, collection, filter)
         if contains_string(id) and self.collations.has_default(database, collection):
             return None

@@ -165,16 +165,11 @@ class DocumentReader(PlannerStatistics, Protocol):
         ...
 
     def read_id_keys(
-        self,
-        index: IndexDefinition,
-        ranges: Sequence[tuple[bytes, bytes | None]],
-        count: int,
-        after: tuple[bytes, bytes] | None,
-        reverse: bool,
-    ) -> tuple[list[bytes], int, IndexEntry | None]:
+        self, index: IndexDefinition, ranges: Sequence[tuple[bytes, bytes | None]], count: int, reverse: bool
+    ) -> tuple[list[bytes], int, bytes]:
         """Like `read_entries`, but return only the id keys, which is faster.
 
-        Also return the last entry, if there is one and the ranges may have more.
+        Also return the key of the last entry as `read_keys` does, or b"" if there is no entry.
         """
         ...
 

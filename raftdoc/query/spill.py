@@ -14,6 +14,7 @@ from typing import Protocol
 from raftdoc.errors import QueryOverBudget
 from raftdoc.errors.mongo_codes import NO_DISK_USE_ALLOWED
 from raftdoc.limits import SPILL_AFTER_BYTES, SPILL_BYTES_MAX
+from raftdoc.primitives.records import Record, factory
 
 
 class SpillFile(Protocol):
@@ -56,15 +57,12 @@ class SpillStore(Protocol):
         ...
 
 
-class RequestSpillFiles:
+class RequestSpillFiles(Record):
     """The temporary files of one request."""
 
-    __slots__ = ("_store", "_user", "files")
-
-    def __init__(self, store: SpillStore, user: str = "") -> None:
-        self._store = store
-        self._user = user
-        self.files: list[SpillFile] = []
+    _store: SpillStore
+    _user: str = ""
+    files: list[SpillFile] = factory(list)
 
     @property
     def threshold_bytes(self) -> int:

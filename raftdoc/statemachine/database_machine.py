@@ -418,10 +418,10 @@ class DatabaseMachine:
         return DatabaseReader(
             state.engine,
             state.collections,
-            state.engine.snapshot(is_deferred=is_deferred),
             service=state.service,
             estimates=self.estimates,
             time_ms=state.progress.log_time_ms,
+            is_deferred=is_deferred,
         )
 
     @property

@@ -38,7 +38,7 @@ from raftdoc.statemachine.disk_reads import find_uncached_documents
 from raftdoc.statemachine.indexes.estimate import EstimateCache
 from raftdoc.statemachine.indexes.holders import find_index_key_holder
 from raftdoc.statemachine.indexes.reads import IndexView, get_entries, parse_entries, parse_id_keys, read_stored_entries
-from raftdoc.statemachine.indexes.records import IndexInfo, parse_entry
+from raftdoc.statemachine.indexes.records import CollectionIndex, IndexInfo
 from raftdoc.statemachine.outcome import CollectionInfo, StoredDocument
 from raftdoc.statemachine.resharding.inventory import encode_inventory
 from raftdoc.statemachine.shards.service import LOG_SETTINGS, Distribution, ShardRole, distribution_of
@@ -77,15 +77,16 @@ class DatabaseReader:
         service: ShardRole | None = None,
         estimates: EstimateCache | None = None,
         time_ms: int = 0,
+        is_deferred: bool = False,
     ) -> None:
         """Create a reader for the current state, or for `snapshot` if given.
 
         Estimates always come from the engine. `service` is the group's role in a sharded database, and
-        `time_ms` is the log time of the state.
+        `time_ms` is the log time of the state. For `is_deferred`, see `DatabaseMachine.open_reader`.
         """
         self._engine = engine
-        self._snapshot = snapshot or engine.snapshot()
-        self._collections = dict(collections)
+        self._snapshot = snapshot or engine.snapshot(is_deferred=is_deferred)
+        self._collections = collections if is_deferred else dict(collections)
         self._service = service
         self._time_ms = time_ms
         self._estimates = estimates
@@ -233,6 +234,7 @@ class DatabaseReader:
     def pin(self) -> None:
         """Make a reader that was opened with `is_deferred` safe to use after later writes."""
         self._snapshot.pin()
+        self._collections = dict(self._collections)
 
     def close(self) -> None:
         self._snapshot.close()
@@ -242,11 +244,11 @@ class CollectionReader:
     """See `query.reader.DocumentReader`."""
 
     __slots__ = (
-        "_by_id",
         "_collection",
         "_engine",
         "_estimates",
         "_fetched_mean_bytes",
+        "_positions",
         "_snapshot",
         "_time_ms",
         "document_bytes",
@@ -283,8 +285,7 @@ class CollectionReader:
         is_provisional = isinstance(snapshot, OverlaidSnapshot) and snapshot.is_provisional
         self.epoch = 0 if is_provisional else collection_epoch(collection.id, collection.created_ms)
         summary = collection.index_summary
-        self.indexes = summary.usable
-        self._by_id = dict(zip(summary.ids, collection.indexes, strict=True))
+        self.indexes, self._positions = summary.usable, summary.positions
 
     @property
     def version(self) -> tuple[int, int, int]:
@@ -388,26 +389,24 @@ class CollectionReader:
     def read_entries(
         self, index: IndexDefinition, ranges: KeyRanges, count: int, after: tuple[bytes, bytes] | None, reverse: bool
     ) -> tuple[list[IndexEntry], int]:
-        stored = self._by_id[index.id]
+        stored = self._get_stored(index)
         pairs, finished_count = read_stored_entries(stored, self._snapshot, ranges, count, after, reverse)
         return parse_entries(stored, pairs), finished_count
 
     def read_id_keys(
-        self, index: IndexDefinition, ranges: KeyRanges, count: int, after: tuple[bytes, bytes] | None, reverse: bool
-    ) -> tuple[list[bytes], int, IndexEntry | None]:
-        stored = self._by_id[index.id]
-        pairs, finished_count = read_stored_entries(stored, self._snapshot, ranges, count, after, reverse)
-        # Parse the last entry only if the read is unfinished, because the caller needs it only to continue.
-        last = parse_entry(stored, *pairs[-1]) if pairs and finished_count < len(ranges) else None
-        return parse_id_keys(stored, pairs), finished_count, last
+        self, index: IndexDefinition, ranges: KeyRanges, count: int, reverse: bool
+    ) -> tuple[list[bytes], int, bytes]:
+        prefix = self._get_stored(index).prefix
+        pairs, finished_count = self._snapshot.read_ranges(prefix, ranges, count, reverse)
+        return parse_id_keys(index, len(prefix), pairs), finished_count, pairs[-1][0][len(prefix) :] if pairs else b""
 
     def get_entries(self, index: IndexDefinition, ranges: KeyRanges) -> list[IndexEntry]:
-        return get_entries(self._by_id[index.id], self._snapshot, ranges)
+        return get_entries(self._get_stored(index), self._snapshot, ranges)
 
     def read_first_entries(
         self, index: IndexDefinition, bounds: tuple[bytes, bytes | None], field_count: int, count: int
     ) -> list[IndexEntry]:
-        return IndexView(self._by_id[index.id]).read_first_entries(self._snapshot, bounds, field_count, count)
+        return IndexView(self._get_stored(index)).read_first_entries(self._snapshot, bounds, field_count, count)
 
     def estimate(self, index: IndexDefinition | None, start: bytes, stop: bytes | None) -> int:
         if self._estimates is None or (not start and stop is None):
@@ -418,12 +417,15 @@ class CollectionReader:
 
     def _estimate(self, index: IndexDefinition | None, start: bytes, stop: bytes | None) -> int:
         if index is not None:
-            return IndexView(self._by_id[index.id]).estimate_count(self._engine, start, stop)
+            return IndexView(self._get_stored(index)).estimate_count(self._engine, start, stop)
         if not start and stop is None:
             return self.document_count
         first, end = self._key_range(start, stop)
         return min(self._engine.approximate_count(first, end), self.document_count)
 
+    def _get_stored(self, index: IndexDefinition) -> CollectionIndex:
+        return self._collection.indexes[self._positions[index.id]]
+
     def _key_range(self, start: bytes, stop: bytes | None, index: IndexDefinition | None = None) -> tuple[bytes, bytes]:
-        prefix = self._collection.prefix if index is None else self._by_id[index.id].prefix
+        prefix = self._collection.prefix if index is None else self._get_stored(index).prefix
         return prefix + start, prefix_stop(prefix) if stop is None else prefix + stop

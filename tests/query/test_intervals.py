@@ -11,9 +11,8 @@ from raftdoc.query.plans.intervals import (
     Interval,
     Intervals,
     contains,
+    inequality_interval,
     intersection,
-    interval_above,
-    interval_below,
     merge_intervals,
     point_interval,
 )
@@ -21,8 +20,8 @@ from raftdoc.query.plans.intervals import (
 _numbers = st.integers(0, 12)
 _single = st.one_of(
     st.builds(point_interval, _numbers),
-    st.builds(lambda value, inclusive: interval_above(value, is_inclusive=inclusive), _numbers, st.booleans()),
-    st.builds(lambda value, inclusive: interval_below(value, is_inclusive=inclusive), _numbers, st.booleans()),
+    st.builds(inequality_interval, st.sampled_from(["$gt", "$gte"]), _numbers),
+    st.builds(inequality_interval, st.sampled_from(["$lt", "$lte"]), _numbers),
 )
 _sets = st.lists(_single, max_size=6).map(merge_intervals)
 

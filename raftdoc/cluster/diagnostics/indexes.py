@@ -99,7 +99,7 @@ class IndexOverview:
                         _database_index_rows, reader, record.name, group, request.caller
                     )
                     rows_by_group.append((group, applied_index, await wait_despite_cancellation(weighing)))
-        uses = [(*name, *use) for name, use in self.uses.known.items() if name[0] in groups]
+        uses = [(*name, use.query_count, use.last_ms) for name, use in self.uses.known.items() if name[0] in groups]
         return {
             "groups": rows_by_group,
             "uses": uses,

@@ -318,31 +318,31 @@ class ReadCommands:
         command: MongoCommand,
         collection: str,
         request: ReadRequest[FindQuery],
-        find_size: _FindSize,
+        size: _FindSize,
         started: MaybeAwaitable[FindResult | None] = None,
     ) -> Body:
-        limit, size, first, is_single = find_size.limit, find_size.batch, find_size.first, find_size.is_single
-        namespace = command.namespace(collection)
-        search = TransactionQueryState(request, (first if is_single else limit) or None)
+        namespace, count = command.namespace(collection), size.first if size.is_single else size.limit
+        search = TransactionQueryState(request, count or None)
         if (transaction := self._transactions.find(command)) is not None:
             search.write_count = len(transaction.writes)
         run = partial(self._run_find, command.database, collection, search)
         if request.query.is_tailing:
-            tail = TailableBatchSource(self._sources, run, request, limit, waits=command.get_flag("awaitData"))
-            return await self._cursors.open(command, namespace, tail.fetch, size)
+            tail = TailableBatchSource(self._sources, run, request, size.limit, waits=command.get_flag("awaitData"))
+            return await self._cursors.open(command, namespace, tail.fetch, size.batch)
         names = command.database, collection
-        found = FindBatchSource(self._sources, run, names, request, limit, is_single=is_single, started=started)
+        found = FindBatchSource(
+            self._sources, run, names, request, size.limit, is_single=size.is_single, started=started
+        )
         try:
             return await self._cursors.open(
-                command, namespace, found.fetch, size, held_bytes=found.held_bytes, close=found.close
+                command, namespace, found.fetch, size.batch, held_bytes=found.held_bytes, close=found.close
             )
         except IsView:
             reject_text_on_view(request.kind, request.query)
             # A find on a view runs as a pipeline, so its result is computed once for all batches.
-            count = first if is_single else limit
             stages = find_to_pipeline(request.body, request.query.skip, count)
             page = await self._run_on_view(command, collection, stages, request.body)
-        return await open_pipeline_cursor(self._sources, command, collection, page, size)
+        return await open_pipeline_cursor(self._sources, command, collection, page, size.batch)
 
     async def scan(self, command: MongoCommand, collection: str, page_bytes: int) -> FindBatchSource:
         """Return a batch producer over all documents of a collection, for a command that transforms them."""
@@ -709,7 +709,8 @@ def _build_find_body(
 
 
 def _parse_find_size(command: MongoCommand, limit: int) -> _FindSize:
-    is_single, size = command.get_flag("singleBatch"), _parse_batch_size(command.body)
+    is_single = "singleBatch" in command.body and command.get_flag("singleBatch")
+    size = _parse_batch_size(command.body) if "batchSize" in command.body else None
     if is_single and size is None:
         size = limit or None
     return _FindSize(
@@ -763,9 +764,9 @@ def _is_tailable(command: MongoCommand) -> bool:
 
 def _has_only_filter(body: Body) -> bool:
     """Return whether a find has only a filter, and no option that changes the order or form of the result."""
-    asked = OPTIONS_NEEDING_PLAN & body.keys()
-    if asked and (any(body[option] for option in asked - {"batchSize"}) or _parse_batch_size(body) == 0):
-        return False
+    for option in OPTIONS_NEEDING_PLAN.intersection(body):
+        if _parse_batch_size(body) == 0 if option == "batchSize" else body[option]:
+            return False
     return "collation" not in body
 
 

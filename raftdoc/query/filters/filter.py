@@ -88,7 +88,7 @@ class BoundFilter:
         self.can_select = not filter.uses_expressions and filter.fields is not None
         """Whether `select` may test documents in batches.
 
-        It decodes only the filter's fields, so they must be known. It may also test a document twice or reorder the
+        It decodes only the tested fields, so they must be known. It may also test a document twice or reorder the
         conditions, which is safe only without expressions.
         """
 
@@ -116,7 +116,7 @@ class BoundFilter:
         if is_whole := len(bodies) < DECODED_TOGETHER_MIN:
             documents = [*map(orjson.loads, bodies)]
         else:
-            self._decode = self._decode or choose_fields_decoder(self.filter.fields)
+            self._decode = self._decode or choose_fields_decoder(fields_of_filter(self._node))
             documents = self._decode(bodies)
         loop, operands = self._selector
         try:

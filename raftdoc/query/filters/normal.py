@@ -26,7 +26,6 @@ BRANCHES_MAX: Final = 256
 """A filter with deeper or longer logic is left as it is, so that the parser applies its limits to the original."""
 
 _ORDINARY_TAGS: Final = frozenset({OBJECT_ID_TAG, DATE_TAG, LONG_TAG, BINARY_TAG, DECIMAL_TAG, TIMESTAMP_TAG})
-_REWRITTEN_OPERATORS: Final = frozenset({"$eq", "$in", "$comment"})
 _MERGED_OPERATORS: Final = COMPARISONS | {"$in", "$nin", "$exists"}
 
 _Condition = tuple[str, Any]
@@ -45,7 +44,7 @@ def normalize_filter(spec: Any, is_stored: bool = True) -> Any:
     if type(spec) is not dict or len(spec) > BRANCHES_MAX:
         return spec
     for name, operand in spec.items():
-        if name[:1] == "$" or (type(operand) is dict and not _REWRITTEN_OPERATORS.isdisjoint(operand)):
+        if name[:1] == "$" or (type(operand) is dict and _simplify_operators(operand) is not operand):
             try:
                 return _normalize(spec, DEPTH_MAX, is_stored)
             except _TooLarge:

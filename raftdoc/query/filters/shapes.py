@@ -49,6 +49,8 @@ BRIEF_VALUES_BYTES_MAX: Final = 1000
 
 _CONSTANT_OPERATORS: Final = frozenset({"$exists", "$type", "$size", "$mod"})
 """The operand of these is part of the shape."""
+_OPERATORS: Final = COMPARISONS | {"$in"}
+"""The most common operators. An object with one of them is recognized quickly as not being a value."""
 _EXPRESSION_OPERATORS: Final = COMPARISONS | (TAGS - {PATTERN_TAG}) | {
     "$and", "$or", "$not", "$in", "$literal", "$cond", "$ifNull", "$size", "$add", "$subtract", "$multiply", "$divide"
 }  # fmt: skip
@@ -147,7 +149,7 @@ def try_parse_by_shape(spec: JsonValue, collation: Collation | None = None, poin
         if not is_small or (not is_deferrable and text.count(b'"$regex"') > 1):
             check_spec_size(spec, "")
         is_brief = template.is_brief and is_small
-        if is_deferrable and collation is None and all(map(_is_ordinary, values)):
+        if is_deferrable and collation is None and _are_ordinary(values):
             lengths = [len(each).bit_length() for each in values if type(each) is tuple] if has_lists else None
             return ShapedFilter(template, text if lengths is None else (text, *lengths), values, spec, is_brief)
         if template.uses_expressions and collation is not None:
@@ -167,11 +169,15 @@ def _parse_template(shape: dict[str, Any], text: bytes, pointer: str) -> _Templa
     return _Template(filter, text, is_plain and not filter.is_match_all and filter.fields is not None, b"[]" in text)
 
 
-def _is_ordinary(value: Any) -> bool:
-    """Return whether a value is a non-null scalar, or a tuple of such scalars. The value must already be validated."""
-    if type(value) is tuple:
-        return None not in value
-    return type(value) in SCALAR_TYPES or (type(value) is dict and tag_of(value) is not None)
+def _are_ordinary(values: list[Any]) -> bool:
+    """Return whether each value is a non-null scalar, or a tuple of such scalars. They must already be validated."""
+    for value in values:
+        if type(value) is tuple:
+            if None in value:
+                return False
+        elif type(value) not in SCALAR_TYPES and (type(value) is not dict or tag_of(value) is None):
+            return False
+    return True
 
 
 def _extract_values(spec: Any, values: list[Any], depth_left: int) -> dict[str, Any]:
@@ -189,7 +195,7 @@ def _extract_values(spec: Any, values: list[Any], depth_left: int) -> dict[str, 
             if name not in LOGICAL_OPERATORS or type(operand) is not list or len(operand) > MEMBERS_MAX:
                 raise _NoShape
             shape[name] = [_extract_values(branch, values, depth_left - 1) for branch in operand]
-        elif _is_value(operand, depth_left):
+        elif (type(operand) is not dict or _OPERATORS.isdisjoint(operand)) and _is_value(operand, depth_left):
             values.append(operand)
             shape[name] = 0
         else:

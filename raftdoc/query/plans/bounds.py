@@ -43,10 +43,9 @@ from raftdoc.query.plans.intervals import (
     are_points,
     complement,
     contains,
+    inequality_interval,
     intersection,
-    interval_above,
     interval_around_key,
-    interval_below,
     merge_intervals,
     point_interval,
     point_intervals,
@@ -134,12 +133,6 @@ def plain_intervals(node: Compare | In) -> Intervals:
     if isinstance(node, In) or node.op == "$eq":
         return PointIntervals(node.index_keys if isinstance(node, In) else [ascending_key(node.value)])
     return (inequality_interval(node.op, node.value),)
-
-
-def inequality_interval(operator: str, value: JsonValue) -> Interval:
-    """Return the interval of `$gt`, `$gte`, `$lt` or `$lte` with an ordinary scalar."""
-    make = interval_above if operator in ("$gt", "$gte") else interval_below
-    return make(value, is_inclusive=operator in ("$gte", "$lte"))
 
 
 def selectivity_sort_key(condition: PathCondition) -> tuple[bool, bool, int]:

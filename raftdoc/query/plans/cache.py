@@ -18,13 +18,14 @@ the plan have few entries.
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from functools import reduce
 from itertools import chain
 from operator import attrgetter
-from typing import Any, Final, NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 from raftdoc.document.key import BYTE_INVERSION_TABLE, ascending_key, ascending_keys
+from raftdoc.primitives.records import FrozenRecord, Record
 from raftdoc.query.context import QueryBudget
 from raftdoc.query.filters.ast import And, CollatedComparison, Compare, Exists, FilterNode, In, Not, Or, TypeIs
 from raftdoc.query.filters.fields import iter_conjuncts
@@ -33,14 +34,16 @@ from raftdoc.query.filters.normal import SCALAR_TYPES, is_ordinary_scalar
 from raftdoc.query.filters.shapes import ShapedFilter
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.plans.access import AccessPaths
-from raftdoc.query.plans.bounds import PathCondition, inequality_interval, plain_intervals
+from raftdoc.query.plans.bounds import PathCondition, plain_intervals
 from raftdoc.query.plans.conjuncts import Conjunct, Conjuncts, analyze_conjunct
 from raftdoc.query.plans.intervals import (
     PointIntervals,
     append_field_ranges,
     are_points,
+    inequality_edges,
     intersection,
     intervals_to_ranges,
+    key_range,
     prefix_successor,
 )
 from raftdoc.query.plans.plan import Plan
@@ -65,11 +68,8 @@ KEY_CHARS_MAX: Final = 4 * SHAPE_BYTES_MAX
 _INEQUALITIES: Final = frozenset({"$gt", "$gte", "$lt", "$lte"})
 _LIST: Final = ("$in",)
 _PATH_OF: Final = attrgetter("path")
-_PLAN_FIELDS: Final = [field.name for field in fields(Plan)]
-_FIELDS_AFTER_RANGES: Final = attrgetter(
-    *_PLAN_FIELDS[_PLAN_FIELDS.index("ranges") + 1 : _PLAN_FIELDS.index("branches")]
-)
-"""Returns the fields of a plan between `ranges` and `branches`. Only the estimates among them depend on the values."""
+_FRAME_OF: Final = attrgetter("sort", "paths", "hint", "is_ordered", "is_distinct", "has_text_ids", "needs_origins")
+"""Returns the requirements that belong to the shape of a query, apart from its filter and its size."""
 
 PlanChooser: TypeAlias = Callable[[PlanRequirements, Conjuncts, DocumentReader], tuple[list[Plan], bool]]
 """Returns plans, the best first, and whether that one is the best for any values."""
@@ -172,7 +172,7 @@ class QueryShape:
         return self._analyses[position]
 
 
-class _FieldTemplate(NamedTuple):
+class _FieldTemplate(FrozenRecord, frozen=True):
     """How to compute the ranges of one field of an index."""
 
     sources: tuple[tuple[int, int | None], ...]
@@ -188,17 +188,17 @@ class _FieldTemplate(NamedTuple):
 
     def bind(self, values: Sequence[Any], shape: QueryShape | None) -> Sequence[tuple[bytes, bytes]] | None:
         """Return the ranges for the conditions of a query, or None if their intervals are of another form."""
-        sources, is_descending, interval_count, were_points, operators = self
+        sources, is_descending, operators = self.sources, self.is_descending, self.operators
         if operators == _LIST:
             keys = sorted(set(ascending_keys(values[sources[0][0]])))
             # A plan for a longer `$in` list also works for a shorter one. It only overestimates how many sorted ranges
             # it must merge.
-            is_alike = 0 < len(keys) <= interval_count
+            is_alike = 0 < len(keys) <= self.interval_count
             return intervals_to_ranges(PointIntervals(keys), is_descending=is_descending) if is_alike else None
         if operators:
             start, stop = b"", b"\xff"
-            for (position, _), operator in zip(sources, operators, strict=True):
-                low, high = inequality_interval(operator, values[position]).key_range(is_descending=is_descending)
+            for at, operator in enumerate(operators):
+                low, high = key_range(inequality_edges(operator, values[sources[at][0]]), is_descending)
                 start, stop = max(start, low), min(stop, high)
             return [(start, stop)] if start < stop else None
         assert shape is not None, self
@@ -210,20 +210,17 @@ class _FieldTemplate(NamedTuple):
                 else shape.list_conditions(position)[number][1]
             )
             intervals = own if intervals is None else intersection(intervals, own)
-        is_alike = len(intervals) == interval_count and are_points(intervals) == were_points
+        is_alike = len(intervals) == self.interval_count and are_points(intervals) == self.are_points
         return intervals_to_ranges(intervals, is_descending=is_descending) if is_alike else None
 
 
-class _PlanTemplate(NamedTuple):
-    definition: IndexDefinition | None
-    """The index of the plan."""
+class _PlanTemplate(FrozenRecord, frozen=True):
+    plan: Plan
+    """The plan without the parts that depend on values. It keeps its ranges only if no field is bounded."""
     equalities: tuple[tuple[int, bool], ...]
     """For each leading field that a plain equality fixes, the position of that leaf, and whether the field descends."""
     fields: tuple[_FieldTemplate, ...]
     """The bounded fields after these."""
-    unbounded_ranges: Sequence[Any]
-    """The ranges if no field is bounded."""
-    attributes: tuple[Any, ...]
     branches: tuple[_PlanTemplate, ...]
     undecided: tuple[int, ...] = ()
     """The positions of the nodes that form the `residual` of the plan."""
@@ -235,33 +232,28 @@ class _PlanTemplate(NamedTuple):
 
     def bind(self, filter: Filter, values: Sequence[Any], shape: QueryShape | None) -> Plan | None:
         """Return the plan for a filter with these leaf values, or None if their ranges do not fit the template."""
-        definition, equalities, fields, ranges, attributes, templates, undecided = self
-        prefix, residual = b"", None
-        for position, is_descending in equalities:
+        plan, prefix = self.plan._replace(), b""
+        for position, is_descending in self.equalities:
             key = ascending_key(values[position])
             prefix += key.translate(BYTE_INVERSION_TABLE) if is_descending else key
-        if prefix:
-            ranges = [(prefix, prefix_successor(prefix))]
-        for count, field in enumerate(fields, len(prefix)):
-            if (field_ranges := field.bind(values, shape)) is None:
+        ranges: Any = prefix and [(prefix, prefix_successor(prefix))]
+        for field in self.fields:
+            if not (field_ranges := field.bind(values, shape)):
                 return None
-            ranges = append_field_ranges(ranges, field_ranges) if count else field_ranges
-        branches: tuple[Any, ...] = templates and _bind_each(templates, filter, values, shape)
-        if not all(branches):
-            return None
-        if undecided:
-            left = tuple(map(iter_conjuncts(filter.root).__getitem__, undecided))
-            residual = left[0] if len(left) == 1 else And(left)
-        return Plan(definition, ranges, *attributes, branches, residual)  # type: ignore[call-arg]  # see the getter
+            ranges = append_field_ranges(ranges, field_ranges) if ranges else field_ranges
+        if ranges:
+            plan.ranges = ranges
+        for template in self.branches:
+            if (branch := template.bind(filter, values, shape)) is None:
+                return None
+            plan.branches += (branch,)
+        if self.undecided:
+            left = tuple(map(iter_conjuncts(filter.root).__getitem__, self.undecided))
+            plan.residual = left[0] if len(left) == 1 else And(left)
+        return plan
 
 
-def _bind_each(
-    templates: Sequence[_PlanTemplate], filter: Filter, values: Sequence[Any], shape: QueryShape | None
-) -> tuple[Plan | None, ...]:
-    return tuple([each.bind(filter, values, shape) for each in templates])
-
-
-class _IndexChoice(NamedTuple):
+class _IndexChoice(FrozenRecord, frozen=True):
     """The index of a plan that has no template, and what distinguishes that plan from the others of the index."""
 
     definition: IndexDefinition
@@ -277,7 +269,7 @@ class _IndexChoice(NamedTuple):
 _variant_of: Final = attrgetter("is_bounded", "bounded_count", "is_exact", "are_points", "order", "searched_paths")
 
 
-class _CacheEntry(NamedTuple):
+class _CacheEntry(FrozenRecord, frozen=True):
     key: tuple[object, ...]
     indexes: tuple[IndexDefinition, ...]
     """The indexes among which the plan was chosen. A definition changes when a field gets its first array."""
@@ -287,34 +279,28 @@ class _CacheEntry(NamedTuple):
     """How many keys and documents a trial may examine, or None if the template needs no trial."""
 
 
-class PlanReuse:
+class PlanReuse(Record):
     """One request's use of the cache."""
 
-    __slots__ = ("_allows_trials", "_cache", "_candidate", "_only_looks", "_trial", "is_prepared")
-
-    def __init__(self, cache: PlanCache, *, allows_trials: bool, only_looks: bool = False) -> None:
-        """Trials are only for requests that run in `replan_if_misjudged`. `only_looks` sets only `is_prepared`."""
-        self._cache = cache
-        self._allows_trials = allows_trials
-        self._only_looks = only_looks
-        self.is_prepared = False
-        """Whether the cache had the plan for the request's own collection."""
-        self._trial: _CacheEntry | None = None
-        self._candidate: tuple[_CacheEntry, Plan] | None = None
-        """A newly chosen plan. It is cached at the end of the request, when its work is known."""
+    cache: PlanCache
+    allows_trials: bool
+    """Trials are only for requests that run in `replan_if_misjudged`."""
+    only_looks: bool = False
+    """Whether the request always plans, and uses the cache only to set `is_prepared`."""
+    is_prepared: bool = False
+    """Whether the cache had the plan for the request's own collection."""
+    _trial: _CacheEntry | None = None
+    _candidate: tuple[_CacheEntry, Plan] | None = None
+    """A newly chosen plan. It is cached at the end of the request, when its work is known."""
 
     def find_plans(self, wanted: PlanRequirements, reader: DocumentReader, choose: PlanChooser) -> list[Plan]:
         """Return the cached plan for a query, or else the plans from `choose`, of which the first is then cached."""
-        filter, sort, row_count, paths, hint, is_ordered, _, _, is_distinct, _, has_text_ids, origins, is_join = wanted
+        filter, row_count = wanted.filter, wanted.row_count
         # An expression may fail for a document that only one of two plans examines.
-        allows_trial = self._allows_trials and not is_join and not filter.uses_expressions
-        size_class = row_count and row_count.bit_length()
-        frame = (
-            self._cache, reader.epoch, size_class, sort, paths, hint, is_ordered, is_distinct, has_text_ids, origins,
-            allows_trial,
-        )  # fmt: skip
-        entry, plan, shape = None, None, None
-        if isinstance(filter, ShapedFilter):
+        allows_trial = self.allows_trials and not wanted.is_join and not filter.uses_expressions
+        frame = self.cache, reader.epoch, row_count and row_count.bit_length(), allows_trial, _FRAME_OF(wanted)
+        entry = plan = shape = None
+        if type(filter) is ShapedFilter:
             entry, plan = _bind_entry((filter.shape, frame), reader, filter, filter.values, None)
         if plan is None:
             shape = QueryShape(wanted)
@@ -323,16 +309,16 @@ class PlanReuse:
                 entry, plan = _bind_entry((shape.structure, frame), reader, filter, values, shape)
         if not allows_trial and plan is not None and entry is not None and entry.work_max is not None:
             plan = plan if _has_few_entries(plan, reader) else None
-        if not is_join:
+        if not wanted.is_join:
             self.is_prepared = plan is not None
-        if self._only_looks:
+        if self.only_looks:
             return choose(wanted, (shape or QueryShape(wanted)).list_conjuncts(), reader)[0]
         if allows_trial:
             self._candidate, self._trial = None, None if plan is None else entry
         if plan is not None:
-            self._cache.hits.value += 1
+            self.cache.hits.value += 1
             return [plan]
-        self._cache.misses.value += 1
+        self.cache.misses.value += 1
         shape = shape or QueryShape(wanted)
         plans, is_ideal = choose(wanted, shape.list_conjuncts(), reader)
         if shape.structure is not None and (entry is None or entry.template is not None):
@@ -354,7 +340,7 @@ class PlanReuse:
 
     def forbid_trials(self) -> None:
         """Call this before a request runs several queries, because a trial judges the work of the whole request."""
-        self._allows_trials = False
+        self.allows_trials = False
 
     def replan_if_misjudged(
         self, start: Callable[[], Generator[T | None, None, None]], budget: QueryBudget
@@ -379,7 +365,7 @@ class PlanReuse:
             finally:
                 steps.close()
             _store(_CacheEntry(trial.key, trial.indexes))
-            self._allows_trials, self._trial, budget.costs = False, None, None
+            self.allows_trials, self._trial, budget.costs = False, None, None
 
 
 def _bind_entry(
@@ -502,7 +488,8 @@ def _build_template(plan: Plan, shape: QueryShape, sources: dict[int, tuple[int,
             operators = tuple(map(str, forms)) if is_range else _LIST if is_list else ()
             bounded.append(_FieldTemplate(own, field.is_descending, count, are_values, operators))
     ranges = () if plan.bounding_conditions else plan.ranges
-    return _PlanTemplate(index, tuple(equalities), tuple(bounded), ranges, _FIELDS_AFTER_RANGES(plan), tuple(branches))
+    bare = plan._replace(ranges=ranges, branches=(), residual=None, bounding_conditions=(), undecided=())
+    return _PlanTemplate(bare, tuple(equalities), tuple(bounded), tuple(branches))
 
 
 def _choice_of(plan: Plan) -> _IndexChoice | None:

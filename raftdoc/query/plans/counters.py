@@ -2,24 +2,23 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
 from typing import Final
 
 from raftdoc.errors import QueryOverBudget
+from raftdoc.primitives.records import Record, factory
 from raftdoc.query.context import QueryBudget
 from raftdoc.query.plans.plan import Plan
 
 MAX_DOCUMENTS_EXCEEDED: Final = 50
 
 
-@dataclass(slots=True)
-class QueryCounters:
+class QueryCounters(Record):
     """The counters of a query. `documents_max` is its budget."""
 
     documents_examined: int = 0
     keys_examined: int = 0
     documents_max: int | None = None
-    budget: QueryBudget = field(default_factory=QueryBudget)
+    budget: QueryBudget = factory(QueryBudget)
     """The loop steps for expressions in the filter, and in the consumer of the rows."""
     plan: Plan | None = None
     """The first plan that ran, or the plan that won a race against it."""

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Final, TypeAlias
 
+from raftdoc.primitives.records import Record
 from raftdoc.query.indexes.searches import KeyRange
 from raftdoc.query.plans.counters import QueryCounters
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
@@ -26,29 +27,26 @@ CHUNK_COST_DOCUMENTS: Final = 4
 """Starting a chunk takes about as long as fetching and testing this many documents."""
 
 
-class EntryScan:
+class EntryScan(Record):
     """A scan of a plan without branches. If the plan has no index, each entry holds only a document id."""
 
-    __slots__ = ("_counters", "_edge", "_is_limited", "_plan", "_reader", "_size", "_test", "_wanted", "last_key")
-
-    def __init__(self, plan: Plan, reader: DocumentReader, counters: QueryCounters, wanted: int | None = None) -> None:
-        """`wanted` is the number of entries that the caller probably needs."""
-        self._plan = plan
-        self._reader = reader
-        self._counters = counters
-        self._test = None if plan.key_filter is None else KeyFilterEvaluator(plan.key_filter)
-        self._wanted = wanted or 0
-        self._is_limited = wanted is not None and plan.needs_predicate
-        self._size = 2 * CHUNK_SIZE_INITIAL if self._is_limited else CHUNK_SIZE_INITIAL
-        self._edge: bytes | None = None
-        self.last_key = b""
-        """The value key of the last entry read, whether or not it passed the key filter."""
+    _plan: Plan
+    _reader: DocumentReader
+    _counters: QueryCounters
+    _wanted: int | None = None
+    """The number of further entries that the caller probably needs, or None if it needs all."""
+    _size: int = 0
+    """The size of the next chunk after the wanted entries, or 0 before the first such chunk."""
+    _test: KeyFilterEvaluator | None = None
+    _edge: bytes | None = None
+    last_key: bytes = b""
+    """The value key of the last entry read, whether or not it passed the key filter."""
 
     def seek_to(self, edge: bytes, size: int) -> None:
         """Skip ahead to a value key (the new start, or the new stop in a reverse scan). The next chunk reads `size`
         entries.
         """
-        self._edge, self._size, self._wanted = edge, size, 0
+        self._edge, self._size, self._wanted = edge, size, self._wanted and 0
 
     def iter_chunks(
         self, ranges: Sequence[KeyRange], *, reverse: bool = False, after: tuple[bytes, bytes] | None = None
@@ -79,37 +77,37 @@ class EntryScan:
         """Yield only the id keys of all entries, in chunks. The plan must have an index, and no key filter."""
         index, ranges, reverse = self._plan.index, self._plan.ranges, self._plan.reverse
         assert index is not None, self._plan.name
-        left, after = len(ranges), None
+        left, last_key = len(ranges), b""
         while left:
             size, window = self._choose_next_read(ranges, left, reverse)
-            id_keys, finished_count, last = self._reader.read_id_keys(index, window, size, after, reverse)
+            if last_key:
+                window = [clip_range(window[0], last_key if reverse else last_key + b"\0", reverse), *window[1:]]
+            id_keys, finished_count, last_key = self._reader.read_id_keys(index, window, size, reverse)
             left -= finished_count
             self._counters.keys_examined += len(id_keys)
-            if last is not None:
-                after = last[:2]
-                self._record_last_key(last[0])
+            if len(last_key) > LARGE_DOCUMENT_BYTES:
+                self._slow_down()
             if id_keys or left:
                 yield id_keys
 
     def _choose_next_read(self, ranges: Sequence[KeyRange], left: int, reverse: bool) -> tuple[int, Sequence[KeyRange]]:
         """Return the size of the next chunk, and its ranges in reading order. `left` counts the unfinished ranges."""
-        if self._wanted > 0:
-            size = min(self._wanted, CHUNK_SIZE_MAX)
-            self._wanted -= size
+        if wanted := self._wanted:
+            size = wanted if wanted < CHUNK_SIZE_MAX else CHUNK_SIZE_MAX
+            self._wanted = wanted - size
         else:
-            size = self._size
             # A query with a limit stops in the middle of a chunk, and wastes the rest of it. So grow its chunks
             # linearly instead of doubling them, which balances that waste against the cost of each new chunk.
-            self._size = min(size + (CHUNK_COST_DOCUMENTS if self._is_limited else size), CHUNK_SIZE_MAX)
+            is_limited = wanted is not None and self._plan.needs_predicate
+            size = self._size or (2 * CHUNK_SIZE_INITIAL if is_limited else CHUNK_SIZE_INITIAL)
+            self._size = min(size + (CHUNK_COST_DOCUMENTS if is_limited else size), CHUNK_SIZE_MAX)
         # Take at most `size` ranges, because each range costs a seek even if it is empty.
         return size, ranges[max(0, left - size) : left][::-1] if reverse else ranges[-left : len(ranges) - left + size]
 
-    def _record_last_key(self, value_key: bytes) -> None:
-        self.last_key = value_key
-        if len(value_key) > LARGE_DOCUMENT_BYTES:
-            # The neighbouring keys are probably long too.
-            self._counters.budget.on_loop = False
-            self._size, self._wanted = 2, 0
+    def _slow_down(self) -> None:
+        """Continue in a thread and in short chunks after a long key, because its neighbours are probably long too."""
+        self._counters.budget.on_loop = False
+        self._size, self._wanted = 2, self._wanted and 0
 
     def _read_ids(
         self, ranges: Sequence[KeyRange], count: int, after: tuple[bytes, bytes] | None, reverse: bool
@@ -127,10 +125,12 @@ class EntryScan:
     def filter_entries(self, read: list[IndexEntry], *, reverse: bool) -> list[IndexEntry]:
         """Count entries that were just read, at least one, and return those that pass the key filter."""
         self._counters.keys_examined += len(read)
-        self._record_last_key(read[-1].value_key)
-        test = self._test
-        if test is None:
+        self.last_key = read[-1].value_key
+        if len(self.last_key) > LARGE_DOCUMENT_BYTES:
+            self._slow_down()
+        if self._plan.key_filter is None:
             return read
+        test = self._test = self._test or KeyFilterEvaluator(self._plan.key_filter)
         passing = list(filter(test.passes, read))
         if not passing and len(read) > 1:
             # Seeking is worthwhile if one contiguous run of rejected entries filled a whole chunk.

@@ -132,7 +132,6 @@ def run_plan(
     predicate: BoundFilter | None,
     counters: QueryCounters,
     after: CursorPosition | None = None,
-    *,
     row_count: int | None = None,
     skip: RowSkipper | None = None,
     sink: DocumentSink | None = None,
@@ -176,8 +175,9 @@ def _can_skip_by_keys(plan: Plan) -> bool:
 
 def _needs_only_id_keys(plan: Plan) -> bool:
     """Return whether a plan scans an index, and neither tests, sorts nor returns the values in its entries."""
-    is_scan = plan.index is not None and plan.is_in_key_order and not plan.has_unique_points
-    return is_scan and plan.key_filter is None and not plan.is_covered
+    if plan.index is None or plan.key_filter is not None or plan.is_covered:
+        return False
+    return plan.is_in_key_order and not (plan.are_points and plan.index.unique)
 
 
 def _run_after_skipping_keys(

@@ -12,7 +12,7 @@ from itertools import pairwise
 from typing import Any, Final, NamedTuple, TypeAlias, overload
 
 from raftdoc.document import encode_key
-from raftdoc.document.key import BYTE_INVERSION_TABLE
+from raftdoc.document.key import BYTE_INVERSION_TABLE, ascending_key
 from raftdoc.document.number_key import NAN_KEY
 from raftdoc.document.types import KEY_NUMBER
 from raftdoc.document.value import JsonValue
@@ -30,11 +30,6 @@ class IntervalEdge(NamedTuple):
         """Return the first key that is not before the edge."""
         return prefix_successor(self.key) if self.is_behind else self.key
 
-    def inverted_boundary(self) -> bytes:
-        """Return the same edge for a field in descending order, where it is reached from the other side."""
-        key = self.key.translate(BYTE_INVERSION_TABLE)
-        return key if self.is_behind else prefix_successor(key)
-
 
 class Interval(NamedTuple):
     low: IntervalEdge
@@ -47,11 +42,15 @@ class Interval(NamedTuple):
             self.low.key == self.high.key and len(self.low.key) > 1
         )
 
-    def key_range(self, *, is_descending: bool) -> tuple[bytes, bytes]:
-        """Return the (start, stop) of the keys for a field with this direction."""
-        if is_descending:
-            return self.high.inverted_boundary(), self.low.inverted_boundary()
-        return self.low.boundary(), self.high.boundary()
+
+def key_range(edges: tuple[tuple[bytes, bool], tuple[bytes, bool]], is_descending: bool) -> tuple[bytes, bytes]:
+    """Return the (start, stop) of the keys between the edges of an interval, for a field with this direction."""
+    (low, is_behind_low), (high, is_behind_high) = edges
+    if is_descending:
+        # A descending field has inverted keys, so the edges swap, and each is reached from its other side.
+        low, high = high.translate(BYTE_INVERSION_TABLE), low.translate(BYTE_INVERSION_TABLE)
+        is_behind_low, is_behind_high = not is_behind_high, not is_behind_low
+    return prefix_successor(low) if is_behind_low else low, prefix_successor(high) if is_behind_high else high
 
 
 def prefix_successor(key: bytes) -> bytes:
@@ -146,7 +145,7 @@ def intervals_to_ranges(intervals: Intervals, *, is_descending: bool) -> Sequenc
             if len(keys) > EAGER_RANGES_MAX
             else [*zip(keys, map(prefix_successor, keys), strict=True)]
         )
-    ranges = [interval.key_range(is_descending=is_descending) for interval in intervals]
+    ranges = [key_range(interval, is_descending) for interval in intervals]
     return ranges[::-1] if is_descending else ranges
 
 
@@ -171,20 +170,20 @@ def prefix_interval(key: bytes) -> Interval:
     return Interval(IntervalEdge(key, False), IntervalEdge(prefix_successor(key), False))
 
 
-def interval_above(value: JsonValue, *, is_inclusive: bool) -> Interval:
-    """Return the interval of the greater values in the same type class."""
-    key = encode_key(value)
-    return Interval(IntervalEdge(key, not is_inclusive), IntervalEdge(key[:1], True))
+def inequality_edges(operator: str, value: JsonValue) -> tuple[tuple[bytes, bool], tuple[bytes, bool]]:
+    """Return the edges of `$gt`, `$gte`, `$lt` or `$lte` with an ordinary scalar, as plain tuples.
 
-
-def interval_below(value: JsonValue, *, is_inclusive: bool) -> Interval:
-    """Return the interval of the smaller values in the same type class. In a filter, NaN is
-    not less than any number.
+    The interval stays within the value's type class. In a filter, NaN is not less than any number.
     """
-    key = encode_key(value)
-    return Interval(
-        NAN_INTERVAL.high if key[0] == KEY_NUMBER else IntervalEdge(key[:1], False), IntervalEdge(key, is_inclusive)
-    )
+    key = ascending_key(value)
+    if operator in ("$gt", "$gte"):
+        return (key, operator == "$gt"), (key[:1], True)
+    return NAN_INTERVAL.high if key[0] == KEY_NUMBER else (key[:1], False), (key, operator == "$lte")
+
+
+def inequality_interval(operator: str, value: JsonValue) -> Interval:
+    """Return the interval between the `inequality_edges`."""
+    return Interval(*map(IntervalEdge._make, inequality_edges(operator, value)))
 
 
 def merge_intervals(intervals: Iterable[Interval]) -> Intervals:

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
-from operator import attrgetter
 from typing import Any, Final, Literal
 
 from raftdoc.document import decode_key
 from raftdoc.document.path import Path
 from raftdoc.errors import StateCorrupt
+from raftdoc.primitives.records import Record
 from raftdoc.query.filters.ast import FilterNode
 from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition
 from raftdoc.query.indexes.searches import KeyRange
@@ -29,8 +28,7 @@ EXPLAIN_KEY_BYTES_MAX: Final = 200
 """The maximum length of a range bound in `explain`. There may be many bounds, with values of any size."""
 
 
-@dataclass(slots=True)
-class Plan:
+class Plan(Record):
     """One way to read the documents of a query. Only the planner changes a plan, when it adds the estimates."""
 
     index: IndexDefinition | None
@@ -89,7 +87,10 @@ class Plan:
         """The name of the index, or of the first index among the branches."""
         if self.index is not None:
             return self.index.name
-        return next((branch.index.name for branch in self.branches if branch.index is not None), None)
+        for branch in self.branches:
+            if branch.index is not None:
+                return branch.index.name
+        return None
 
     @property
     def fields(self) -> tuple[IndexField, ...]:
@@ -129,10 +130,7 @@ class Plan:
         )
 
     def with_ranges(self, ranges: Sequence[KeyRange]) -> Plan:
-        """Return a copy with other ranges, several times as fast as `dataclasses.replace`."""
-        plan = Plan(*_ALL_FIELDS(self))
-        plan.ranges = ranges
-        return plan
+        return self._replace(ranges=ranges)
 
     def describe(self) -> dict[str, Any]:
         """Return the plan in the form of `explain`."""
@@ -155,9 +153,6 @@ class Plan:
         if self.branches:
             described["branches"] = [branch.describe() for branch in self.branches[:EXPLAIN_RANGES_MAX]]
         return described
-
-
-_ALL_FIELDS: Final = attrgetter(*Plan.__match_args__)
 
 
 def _describe_range(bounds: KeyRange) -> dict[str, Any]:

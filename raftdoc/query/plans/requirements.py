@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 from raftdoc.document.path import Path
+from raftdoc.primitives.records import FrozenRecord
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.sort import Sort
 
 
-class PlanRequirements(NamedTuple):
+class PlanRequirements(FrozenRecord, frozen=True):
     """The properties of a query that matter for the plan."""
 
     filter: Filter

@@ -25,7 +25,7 @@ from raftdoc.limits import (
 from raftdoc.query.context import EvaluationContext, QueryBudget
 from raftdoc.query.filters.filter import MATCH_ALL
 from raftdoc.query.plans.counters import QueryCounters
-from raftdoc.query.plans.execute import MatchedRow
+from raftdoc.query.plans.execute import MatchedRow, new_tuple
 from raftdoc.query.plans.fetch import fetch_each
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.query.plans.plan import Plan
@@ -72,9 +72,8 @@ class ReadStats(NamedTuple):
 
     @classmethod
     def from_counters(cls, plan: Plan, counters: QueryCounters) -> ReadStats:
-        return cls(
-            counters.documents_examined, counters.keys_examined, None if counters.is_on_columns else plan.index_name
-        )
+        index_name = None if counters.is_on_columns else plan.index_name
+        return new_tuple(cls, (counters.documents_examined, counters.keys_examined, index_name))
 
 
 class FindResult(NamedTuple):
@@ -86,7 +85,7 @@ class FindResult(NamedTuple):
 
     @classmethod
     def from_page(cls, page: FoundPage) -> FindResult:
-        return cls(page.documents, page.after, ReadStats.from_counters(page.plan, page.counters))
+        return new_tuple(cls, (page.documents, page.after, ReadStats.from_counters(page.plan, page.counters), None))
 
 
 class ValuesResult(NamedTuple):

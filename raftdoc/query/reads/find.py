@@ -9,16 +9,17 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import Final
 
 from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES
 from raftdoc.document.path import Path
 from raftdoc.errors import InvalidCursor, InvalidQuery, PositionLost
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.limits import KIB, LIST_BYTES_MAX, SCAN_SLICE_BYTES
+from raftdoc.primitives.records import FrozenRecord
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.plans.counters import QueryCounters
-from raftdoc.query.plans.execute import DocumentSink, MatchedRow, Rows, RowSkipper, new_tuple
+from raftdoc.query.plans.execute import DocumentSink, MatchedRow, Rows, RowSkipper
 from raftdoc.query.plans.insertion_order import position_after_insert, sequence_number_at
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.planner import rank_all_plans
@@ -62,7 +63,7 @@ class FindQuery(Selection, kw_only=True):
         return self.skip if self.after is None else 0
 
 
-class FoundPage(NamedTuple):
+class FoundPage(FrozenRecord, frozen=True):
     documents: list[bytes]
     """The projected documents as JSON."""
     after: CursorPosition | None
@@ -158,7 +159,7 @@ def execute_find(
             if not page.is_closed and may_have_more_rows(rows):
                 end = stamp_with_epoch(_row_position(row, query), reader.epoch)
             break
-    yield new_tuple(FoundPage, (page.finish(), end, run.plan, counters))
+    yield FoundPage(page.finish(), end, run.plan, counters)
 
 
 class PageBuilder:
@@ -290,9 +291,7 @@ def ordered_rows(
             scan, run, query.sort, reader, context, limit=query.limit, skip=query.effective_skip, after=query.after
         )
         return run, skip.skip_rows(rows) if skip is not None and skip.left else rows
-    run = PlanExecution(
-        plans, query, reader, context, counters, row_count=query.limit + (0 if skip is None else skip.left)
-    )
+    run = PlanExecution(plans, query, reader, context, counters, query.limit + (0 if skip is None else skip.left))
     return run, run.rows(query.after, skip, sink)
 
 

@@ -8,7 +8,6 @@ sorted by id.
 from __future__ import annotations
 
 from collections.abc import Generator
-from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
@@ -92,10 +91,10 @@ def read_group_end_rows(
     assert plan.order is not None, plan.name
     # Without accumulators, any document can represent its group.
     order = plan.order if ends.accumulators else plan.order._replace(groups="read")
-    ids_only = replace(plan, order=order, is_covered=predicate is None, needs_id=False)
+    ids_only = plan._replace(order=order, is_covered=predicate is None, needs_id=False)
     read = partial(_iter_end_entries, ids_only, ends, reader, predicate, counters)
     chunks = sort_entries_by_id(read, b"", None, IDS_PER_PASS_MAX, IDS_PER_PASS_MAX, descending=False)
-    return fetch_matching_rows(chunks, replace(plan, needs_predicate=False), reader, None, counters)
+    return fetch_matching_rows(chunks, plan._replace(needs_predicate=False), reader, None, counters)
 
 
 def _iter_end_entries(

@@ -14,6 +14,7 @@ from typing import Any, Final, Generic, NamedTuple
 
 from raftdoc.primitives.records import Record
 from raftdoc.query.context import EvaluationContext
+from raftdoc.query.plans.execute import new_tuple
 from raftdoc.query.plans.inline_cost import can_run_inline
 from raftdoc.query.plans.position_token import decode_position
 from raftdoc.query.reader import DocumentReader
@@ -71,10 +72,10 @@ class PreparedRead(Record, Generic[ResultT]):
         if request.kind == "find":
             assert isinstance(query, FindQuery), query
             after = None if query.after is None else query.after.encode()
-            page = PageOverride(after, query.limit, query.bytes_max)
+            page = new_tuple(PageOverride, (after, query.limit, query.bytes_max))
         elif isinstance(query, ViolationsQuery):
             page = PageOverride(None if query.after is None else query.after.encode(), query.limit, 0)
-        return cls(work(query), ReadSpec(request.kind, request.body, page, request.pending), query)
+        return cls(work(query), new_tuple(ReadSpec, (request.kind, request.body, page, request.pending)), query)
 
     @property
     def can_run_inline(self) -> bool:

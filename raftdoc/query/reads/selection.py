@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import replace
-from typing import Any, Final, NamedTuple, TypeVar
+from collections.abc import Callable, Sequence
+from typing import Any, Final, TypeVar
 
 from raftdoc.document import encode_key
 from raftdoc.errors import IndexRequired
-from raftdoc.primitives.records import Record
+from raftdoc.primitives.records import FrozenRecord, Record
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.filters.ranked import RankedSearch
 from raftdoc.query.plans.costs import LARGE_RANGE_KEYS
 from raftdoc.query.plans.counters import QueryCounters
-from raftdoc.query.plans.execute import DocumentSink, Rows, RowSkipper, new_tuple, run_plan
+from raftdoc.query.plans.execute import DocumentSink, Rows, RowSkipper, run_plan
 from raftdoc.query.plans.insertion_order import follows_insertion_order, scan_in_insertion_order
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.planner import NO_PLAN, find_best_plans, rank_all_plans
@@ -55,9 +54,9 @@ def apply_row_filter(query: Query, reader: DocumentReader) -> Query:
     return query if reader.row_filter is None else query._replace(filter=query.filter.restrict_to(reader.row_filter))
 
 
-class PlanChoice(NamedTuple):
+class PlanChoice(FrozenRecord, frozen=True):
     chosen: Plan
-    rejected: tuple[Plan, ...]
+    rejected: Sequence[Plan]
     search: SearchIndexRead | None = None
     """The search that produces the rows, if the chosen plan reads a derived index."""
 
@@ -93,7 +92,7 @@ def choose_plans(
     if reader.insertion_order is not None and follows_insertion_order(wanted, reader.insertion_order):
         plan = choose_plans(query, reader, wanted._replace(sort=None, row_count=None, is_ordered=False)).chosen
         is_backward = wanted.sort is not None and wanted.sort.fields[0].is_descending
-        return PlanChoice(replace(plan, insertions="backward" if is_backward else "forward"), ())
+        return PlanChoice(plan._replace(insertions="backward" if is_backward else "forward"), ())
     if wanted.sort is not None and wanted.sort.collation is not None and wanted.sort.has_id:
         wanted = wanted._replace(has_text_ids=bool(reader.read_keys(None, *STRING_OR_OBJECT_ID_RANGE, 1)))
     avoids_scan = query.require_index or (query.documents_max is not None and wanted.sort is None)
@@ -108,7 +107,7 @@ def choose_plans(
             pointer="/require_index",
             mongo_code=NO_PLAN,
         )
-    return new_tuple(PlanChoice, (chosen, tuple(rejected), None))
+    return PlanChoice(chosen, rejected)
 
 
 def columnar_scan_for(
@@ -120,69 +119,71 @@ def columnar_scan_for(
     return choose_columnar_scan(plans.chosen, query.filter, reader, context, counters)
 
 
-class PlanExecution:
+class PlanExecution(Record):
     """One execution of a plan. Rows come in the promised order, unless the plan requires an in-memory sort."""
 
-    def __init__(
-        self,
-        plans: PlanChoice,
-        query: Selection,
-        reader: DocumentReader,
-        context: EvaluationContext,
-        counters: QueryCounters,
-        *,
-        row_count: int | None = None,
-    ) -> None:
-        """`row_count` is the number of rows that the caller needs, including skipped ones, or None for all."""
-        self._plan = plan = plans.chosen
-        self._search = plans.search
-        self._plans, self._query = plans, query
-        self._context = context
-        self._reader = reader
-        self._counters = counters
-        self._row_count = row_count
-        # Don't race if `documents_max` is set: that budget is only meaningful if an index restricts the documents.
-        may_race = plans.rejected and row_count is not None and query.documents_max is None
-        self._contention = _find_plans_to_race(plans) if may_race else None
-        may_scan = self._contention or (plan.insertions and not query.filter.is_match_all)
-        tests = (plan.needs_predicate or may_scan) and plans.search is None
-        self._predicate = query.filter.bind_stored(context, None if may_scan else plan.residual) if tests else None
+    _plans: PlanChoice
+    _query: Selection
+    _reader: DocumentReader
+    _context: EvaluationContext
+    _counters: QueryCounters
+    row_count: int | None = None
+    """The number of rows that the caller needs, including skipped ones, or None for all."""
+    _is_race: bool = False
 
     @property
     def plan(self) -> Plan:
         """The plan that gave the last rows."""
-        return (self._contention and self._counters.plan) or self._plan
+        return (self._is_race and self._counters.plan) or self._plans.chosen
 
     def rows(
         self, after: CursorPosition | None, skip: RowSkipper | None = None, sink: DocumentSink | None = None
     ) -> Rows:
         """Yield the rows of the plan after a position, without those that are skipped or that go to `sink`."""
-        reading = self._reader, self._predicate, self._counters, after
-        if self._search is not None:
-            self._counters.begin_plan(self._plan)
-            rows = self._search.rows(self._reader, self._context, self._counters, after)
-        elif self._plan.insertions:
-            rows = scan_in_insertion_order(self._plan, *reading)
-        elif self._contention is not None and self._row_count is not None:
-            scan, index = self._contention
-            rows = race_plans(scan, index, *reading, row_count=self._row_count, skip=skip or RowSkipper())
-        elif not self._plan.is_bounded and (columns := self._find_columnar_fallback()) is not None:
-            # The fallback decides by counting the yielded rows, so pass no sink, which would take rows unseen.
-            rows = run_plan(self._plan, *reading, row_count=self._row_count, skip=skip)
-            rows = scan_with_columnar_fallback(rows, columns, b"" if after is None else after.id_key, self._row_count)
+        plans, query, reader, counters, row_count = (
+            self._plans,
+            self._query,
+            self._reader,
+            self._counters,
+            self.row_count,
+        )
+        plan, filter, context = plans.chosen, query.filter, self._context
+        if plans.search is not None:
+            counters.begin_plan(plan)
+            rows = plans.search.rows(reader, context, counters, after)
+        elif plan.insertions:
+            # The scan in insertion order ignores the ranges, so it tests the whole filter.
+            predicate = filter.bind_stored(context) if plan.needs_predicate or not filter.is_match_all else None
+            rows = scan_in_insertion_order(plan, reader, predicate, counters, after)
+        elif plans.rejected and row_count is not None and (rivals := _find_plans_to_race(plans, query)):
+            self._is_race, predicate = True, filter.bind_stored(context)
+            rows = race_plans(
+                *rivals, reader, predicate, counters, after, row_count=row_count, skip=skip or RowSkipper()
+            )
         else:
-            rows = run_plan(self._plan, *reading, row_count=self._row_count, skip=skip, sink=sink)
+            predicate = filter.bind_stored(context, plan.residual) if plan.needs_predicate else None
+            columns = None if plan.is_bounded else self._find_columnar_fallback()
+            # The fallback decides by counting the yielded rows, so it allows no sink, which would take rows unseen.
+            rows = run_plan(
+                plan, reader, predicate, counters, after, row_count, skip, sink if columns is None else None
+            )
+            if columns is not None:
+                rows = scan_with_columnar_fallback(rows, columns, b"" if after is None else after.id_key, row_count)
         return skip.skip_rows(rows) if skip is not None and skip.left else rows
 
     def _find_columnar_fallback(self) -> ColumnarScan | None:
         """Return a columnar scan to switch to if this plan's scan of the whole collection finds few matches."""
-        if not self._plan.is_primary_scan or not self._plan.needs_predicate or self._plan.reverse:
+        plan = self._plans.chosen
+        if not plan.is_primary_scan or not plan.needs_predicate or plan.reverse:
             return None
         return columnar_scan_for(self._plans, self._query, self._reader, self._context, self._counters)
 
 
-def _find_plans_to_race(plans: PlanChoice) -> tuple[Plan, Plan] | None:
+def _find_plans_to_race(plans: PlanChoice, query: Selection) -> tuple[Plan, Plan] | None:
     """Return an id-order scan and an index plan to race, if either might find the first rows sooner."""
+    if query.documents_max is not None:
+        # That budget is only meaningful if an index restricts the documents.
+        return None
     known = (plans.chosen, *plans.rejected)
     scan = next((plan for plan in known if plan.is_primary_scan and plan.order is not None), None)
     index = next(

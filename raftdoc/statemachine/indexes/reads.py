@@ -121,11 +121,10 @@ def parse_entries(index: CollectionIndex, pairs: Iterable[tuple[bytes, Any]]) ->
     return entries
 
 
-def parse_id_keys(index: CollectionIndex, pairs: Iterable[tuple[bytes, bytes]]) -> list[bytes]:
-    """Like `parse_entries`, but return only the id keys, which takes half of the time."""
-    if index.definition.unique:
+def parse_id_keys(index: IndexDefinition, length: int, pairs: Iterable[tuple[bytes, bytes]]) -> list[bytes]:
+    """Like `parse_entries`, but return only the id keys, in half of the time. `length` is that of the keys' prefix."""
+    if index.unique:
         return [value[2 : 2 + (value[0] << 8 | value[1])] for _, value in pairs]
-    length = len(index.prefix)
     return [key[-((len(key) - length - (value[0] << 8 | value[1])) & LENGTH_MASK) :] for key, value in pairs]
 
 

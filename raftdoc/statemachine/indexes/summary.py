@@ -8,11 +8,12 @@ from raftdoc.query.indexes.ordered import ORDERED_KIND
 
 
 class IndexSummary:
-    __slots__ = ("covered_fields", "definitions", "ids", "rejecting_names", "unique_fields", "usable")
+    __slots__ = ("covered_fields", "definitions", "positions", "rejecting_names", "unique_fields", "usable")
 
     def __init__(self, definitions: tuple[IndexDefinition, ...]) -> None:
         self.definitions = definitions
-        self.ids = [index.id for index in definitions]
+        self.positions = {index.id: position for position, index in enumerate(definitions)}
+        """The position of each index in its collection's list, by id."""
         self.usable = tuple([index for index in definitions if index.is_usable])
         """The indexes that queries may read."""
         self.rejecting_names = frozenset([index.name for index in definitions if index.rejects_duplicates])
