@@ -30,7 +30,7 @@ class DefaultCollations:
         directory = self._directory
         replica = directory.database_replica(database)
         if replica is None and (record := directory.database_record(database)) is not None:
-            replica = next(filter(None, map(directory.group_replica, (record.group, *record.parts))), None)
+            replica = directory.find_any_replica((record.group, *record.parts))
         return None if replica is None else database_machine(replica).has_collation(collection)
 
     async def get_default(self, request: Request, database: str, collection: str) -> dict[str, Any] | None:

@@ -71,7 +71,7 @@ def shard_of_value(value_key: bytes, shard_count: int) -> int:
 
 
 def shard_of_place(place: int, shard_count: int) -> int:
-    return shard_of(hash_of_place(place), shard_count)
+    return place * shard_count >> _NEAR_PREFIX_BITS
 
 
 def hash_of_place(place: int) -> int:

@@ -7,8 +7,7 @@ learn how far the write got. So a multi-step write checks for cancellation befor
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
 
 from raftdoc.errors import Cancelled
@@ -21,31 +20,23 @@ CANCELLED_MESSAGE: Final = "somebody with the right admin has cancelled this"
 class Cancellation:
     """The cancellation state of one request. All copies of the request share it."""
 
-    __slots__ = ("_callbacks", "is_requested")
+    __slots__ = ("callbacks", "is_requested")
 
     def __init__(self) -> None:
         self.is_requested = False
-        self._callbacks: list[Callable[[], None]] = []
+        self.callbacks: list[Callable[[], None]] = []
+        """One callback for each step that is running on another node, which passes the cancellation on."""
 
     def cancel(self) -> None:
         """Make the request stop before its next step."""
         self.is_requested = True
-        for callback in list(self._callbacks):
+        for callback in list(self.callbacks):
             callback()
 
     def raise_if_cancelled(self) -> None:
         """Raise Cancelled if cancellation was requested."""
         if self.is_requested:
             raise Cancelled(CANCELLED_MESSAGE)
-
-    @contextmanager
-    def call_on_cancel(self, callback: Callable[[], None]) -> Iterator[None]:
-        """Call `callback` if the request is cancelled during this block, for work that is running elsewhere."""
-        self._callbacks.append(callback)
-        try:
-            yield
-        finally:
-            self._callbacks.remove(callback)
 
 
 async def report_cancellation(work: Awaitable[T], is_cancelled: Callable[[], bool]) -> T:

@@ -6,8 +6,8 @@ barrier on group 0.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
-from typing import Final
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Any, Final
 
 from raftdoc.access.quotas import Quota
 from raftdoc.errors import NotFound, Resharded
@@ -84,7 +84,9 @@ class ClusterDirectory:
 
     def database_record(self, name: str) -> DatabaseRecord | None:
         """Return the record of an open database, as this node knows it."""
-        record = self.catalog.databases.get(name)
+        # A request calls this several times, so skip the type check of `catalog`.
+        catalog: Any = self._node.replicas[CATALOG_GROUP].machine
+        record: DatabaseRecord | None = catalog.databases.get(name)
         return record if record is not None and record.state == "open" else None
 
     def database_replica(self, name: str) -> Replica | None:
@@ -96,6 +98,10 @@ class ClusterDirectory:
         """Return this node's replica of a group, or None if there is none that serves requests."""
         replica = self._node.replicas.get(group)
         return replica if replica is None or self.is_serving(replica) else None
+
+    def find_any_replica(self, groups: Iterable[GroupId]) -> Replica | None:
+        """Return the first local replica among these groups that serves requests, or None."""
+        return next(filter(self.is_serving, filter(None, map(self._node.replicas.get, groups))), None)
 
     def claims_view(self, group: GroupId) -> ClaimsView | None:
         """Return the claims in this node's replica of a group, or None if there are no claims or no local replica."""

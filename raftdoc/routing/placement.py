@@ -67,7 +67,7 @@ class PlacementResolver:
         return (
             None
             if record is None
-            else self.group_placement(self._choose_group(record, self._cached_distribution(record, collection), id))
+            else self.group_placement(self._choose_group(record, self.distribution_in(record, collection), id))
         )
 
     def document_placement(self, database: str, collection: str, id: DocumentId | None) -> Placement:
@@ -100,7 +100,7 @@ class PlacementResolver:
         record = self._directory.database_record(database)
         if record is None:
             raise NotFound("database", database)
-        return partial(self._choose_group, record, self._cached_distribution(record, collection))
+        return partial(self._choose_group, record, self.distribution_in(record, collection))
 
     def local_replica(self, request: Request, database: str, collection: str, id: DocumentId) -> Replica | None:
         """Return this node's replica of the group that has a document, in a sharded database.
@@ -113,7 +113,7 @@ class PlacementResolver:
         record = self._directory.database_record(database)
         if record is None or not record.parts or (request.bound_to or record).group != record.group:
             return None
-        distribution = self._cached_distribution(record, collection)
+        distribution = self.distribution_in(record, collection)
         if distribution.shard_key is not None:
             return None
         return self._directory.group_replica(self._choose_group(record, distribution, id))
@@ -155,7 +155,7 @@ class PlacementResolver:
         record = self._directory.database_record(database)
         if record is None or not record.parts:
             return None
-        distribution = self._cached_distribution(record, collection)
+        distribution = self.distribution_in(record, collection)
         if distribution.is_whole:
             return record.group
         if isinstance(known, bytes) or distribution.shard_key is None:
@@ -173,7 +173,7 @@ class PlacementResolver:
         record = self._directory.database_record(database)
         if record is None:
             raise NotFound("database", database)
-        is_one = not record.parts or self._cached_distribution(record, collection).is_whole
+        is_one = not record.parts or self.distribution_in(record, collection).is_whole
         return (record.group,) if is_one else record.parts
 
     def mean_document_bytes(self, database: str, collection: str) -> int:
@@ -192,7 +192,7 @@ class PlacementResolver:
     def distribution(self, database: str, collection: str) -> Distribution:
         """Return how a collection is distributed over shards, as this node knows it."""
         record = self._directory.database_record(database)
-        return DEFAULT_DISTRIBUTION if record is None else self._cached_distribution(record, collection)
+        return DEFAULT_DISTRIBUTION if record is None else self.distribution_in(record, collection)
 
     def shard_key(self, database: str, collection: str) -> str | None:
         """Return the field that places the documents of a collection in a sharded database, as this node knows it."""
@@ -286,12 +286,9 @@ class PlacementResolver:
             raise OnePartOnly(f"{record.name} has {len(record.parts)} shards, and this does not work over several yet")
         return record.parts[shard_of(hash_of(id_key(id), distribution.near), len(record.parts))]
 
-    def _cached_distribution(self, record: DatabaseRecord, collection: str) -> Distribution:
-        return (
-            self._distributions.get((record.group, collection), DEFAULT_DISTRIBUTION)
-            if self._distributions
-            else DEFAULT_DISTRIBUTION
-        )
+    def distribution_in(self, record: DatabaseRecord, collection: str) -> Distribution:
+        """Like `distribution`, for a caller that has looked the database up."""
+        return self._distributions.get((record.group, collection), DEFAULT_DISTRIBUTION)
 
 
 async def partition_by_group(

@@ -138,7 +138,7 @@ class LatestWriteTime(Record):
             self.time = max(self.time, operation_time(group, index, outcome.time_ms))
 
 
-class SummedCosts(NamedTuple):
+class SummedCosts(FrozenRecord, frozen=True):
     """The costs of a request's reads in several shards or steps."""
 
     documents_examined: int
@@ -187,15 +187,19 @@ class RequestReport(Record, kw_only=True):
         self.extended_for_bytes = max(self.extended_for_bytes, other.extended_for_bytes)
         if other.work is not None:
             self.add_costs(other.work)
-        is_first = not self.indexes
-        self.group, self.leader = (other.group, other.leader) if is_first else (None, None)
-        reached, oldest = dict(self.indexes), dict(self.oldest)
-        for group, index in other.indexes:
-            reached[group] = max(index, reached.get(group, index))
-        for group, index in other.oldest or other.indexes:
-            oldest[group] = min(index, oldest.get(group, index))
-        self.indexes, self.oldest = tuple(sorted(reached.items())), tuple(sorted(oldest.items()))
-        self.merge_staleness(other)
+        self.group, self.leader = (None, None) if self.indexes else (other.group, other.leader)
+        if not (self.indexes or self.oldest or other.oldest) and len(other.indexes) < 2:
+            # Fast path: most requests have a single step, in a single group.
+            self.indexes = self.oldest = other.indexes
+        else:
+            reached, oldest = dict(self.indexes), dict(self.oldest)
+            for group, index in other.indexes:
+                reached[group] = max(index, reached.get(group, index))
+            for group, index in other.oldest or other.indexes:
+                oldest[group] = min(index, oldest.get(group, index))
+            self.indexes, self.oldest = tuple(sorted(reached.items())), tuple(sorted(oldest.items()))
+        if other.staleness_ms is not None:
+            self.merge_staleness(other)
         if other.violations is not None:
             self.add_violations(*other.violations)
 

@@ -266,7 +266,7 @@ class Router:
         self._leaders = leaders
         self._callers = callers
         self._authors = CommandAuthors(node)
-        self._binds = BindBatcher(self._send_step, lambda group: self.write_window_factor(group) > 1)
+        self.binds = BindBatcher(self._send_step, lambda group: self.write_window_factor(group) > 1)
         self._loop = asyncio.get_running_loop()
         self._reads_in_iteration = 0
         self._readers_in_iteration = set[object]()
@@ -302,7 +302,11 @@ class Router:
                 # Save the attempt that the shard would reject.
                 unbound = route.collection, route.shard_key, {upsert[1]: route.place}
                 first.retry_on_slow_path(Outcome(UNBOUND, data=unbound))
-            elif self._directory.claims_view(group) and (wants := self._keys_to_preclaim(group, command, upsert)):
+            elif (
+                (claims := self._directory.claims_view(group))
+                and (route is None or route.collection in claims.names)
+                and (wants := self._keys_to_preclaim(group, command, upsert))
+            ):
                 first.retry_on_slow_path(wants)
             else:
                 self._attempt(group, command, deadline_ns, first, request)
@@ -507,7 +511,7 @@ class Router:
         back_off = partial(self.back_off, deadline_ns=deadline_ns, last=Locked("another write is taking over an _id"))
         ask, bind = (
             partial(self._send_step, deadline_ns=deadline_ns),
-            partial(self._binds.bind, deadline_ns=deadline_ns),
+            partial(self.binds.bind, deadline_ns=deadline_ns),
         )
         return IdBinder(record.parts, route, ask, bind, back_off)
 

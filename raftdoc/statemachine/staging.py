@@ -231,6 +231,8 @@ class StagedWrites:
     """The keys that `get` will probably need next, in this order."""
     fetched: dict[bytes, bytes | None] = field(default_factory=dict)
     """Prefetched engine values for some of the `foreseen` keys. They cannot change before this slice is written."""
+    reread: dict[bytes, bytes | None] = field(default_factory=dict)
+    """The engine's values for the keys of `get_repeatedly`."""
     index: Index = field(init=False)
     time_ms: int = field(init=False)
     time_before_ms: int = field(init=False)
@@ -356,6 +358,12 @@ class StagedWrites:
         if key in self.fetched:
             return self.fetched.pop(key)
         return self.engine.get(key)
+
+    def get_repeatedly(self, key: bytes) -> bytes | None:
+        """Like `get`, for a key that most commands read. The engine is read once for the whole slice."""
+        if key not in self.reread:
+            self.reread[key] = self.engine.get(key)
+        return self.changes.get(key, self.reread[key])
 
     def get_many(self, keys: list[bytes]) -> list[bytes | None]:
         """Return the keys' values, including this slice's pending writes."""

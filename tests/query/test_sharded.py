@@ -12,14 +12,19 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftdoc.document import id_key
+from raftdoc.document.shard_hash import shard_of_place
 from raftdoc.errors import DuplicateKey, QueryOverBudget, RaftdocError
 from raftdoc.limits import DOCUMENT_ROOM_BYTES, INTEGER_MAX
 from raftdoc.query.context import EvaluationContext
+from raftdoc.query.filters.shapes import prepare_filter
 from raftdoc.query.reads.prepared import READ_KINDS
 from raftdoc.query.reads.requests import parse_find, parse_violations, resume_query_after, with_page_bytes
 from raftdoc.query.sharded.share import ShardRequestContext
 from raftdoc.query.sharded.split import build_shard_request
+from raftdoc.query.sharded.targets import find_fixed_place, target_shards
+from raftdoc.routing.placement import to_query_shards
 from raftdoc.statemachine import commands
+from raftdoc.statemachine.shards.service import Distribution
 from tests.conformance.database import NOW, InProcessDatabase
 from tests.conformance.parts import InProcessShardedDatabase
 from tests.support.long import scale_example_count
@@ -581,3 +586,24 @@ def test_transfer_limit_error_suggests_an_early_project_and_that_works(
     with pytest.raises(QueryOverBudget, match=r"\$project"):
         run_read(pair.many, "aggregate", {"pipeline": [*first, project]})
     pair.check("aggregate", {"pipeline": [project, *first]})
+
+
+KEY_VALUES = (
+    st.text(max_size=3) | st.integers(-5, 5) | st.sampled_from([1.0, True, None, {"$oid": "0a" * 12}, {"a": 1}])
+)
+KEY_CONDITIONS = KEY_VALUES | st.fixed_dictionaries({"$in": st.lists(KEY_VALUES, max_size=3)})
+KEY_FILTERS = st.dictionaries(st.sampled_from(["k", "k.a", "other"]), KEY_CONDITIONS)
+
+
+@given(
+    st.lists(KEY_FILTERS | st.fixed_dictionaries({"$and": st.lists(KEY_FILTERS, min_size=1)}), min_size=2, max_size=2),
+    st.sampled_from(["k", "k.a"]),
+)
+def test_fixed_place_is_in_the_shard_that_the_syntax_tree_names(parts: list[Body], shard_key: str) -> None:
+    filter, shards = prepare_filter(parts[0] | parts[1]), to_query_shards(range(64), Distribution(shard_key=shard_key))
+    if (place := find_fixed_place(filter, shard_key)) is not None:
+        assert [shard_of_place(place, 64)] == target_shards(filter, shards)
+
+
+def test_equality_on_the_shard_key_has_a_fixed_place() -> None:
+    assert find_fixed_place(prepare_filter({"at": {"$gt": 1}, "k": "acme"}), "k") is not None

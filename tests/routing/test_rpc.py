@@ -516,6 +516,16 @@ async def test_missing_response_raises_deadline_exceeded_with_the_correct_outcom
     assert caught.value.outcome == outcome
 
 
+async def test_each_call_expires_at_its_own_deadline_in_any_order_of_sending() -> None:
+    pair = RpcPair(lambda *_: None)
+    pair.here.is_cut = True
+    patient, *short = [asyncio.ensure_future(pair.call_remote(s=s)) for s in (600, 0.03, 0.01, 0.02)]
+    assert {*map(type, await asyncio.gather(*short, return_exceptions=True))} == {DeadlineExceeded}
+    assert not patient.done()
+    patient.cancel()
+    await asyncio.wait([patient])
+
+
 @pytest.mark.parametrize("error", [AssertionError("broken"), StateCorrupt("damaged"), ZeroDivisionError("secret")])
 @pytest.mark.parametrize("is_later", [True, False])
 async def test_handler_bug_fails_the_request_and_corruption_stops_only_the_serving_node(

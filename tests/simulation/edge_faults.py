@@ -471,7 +471,7 @@ SERVING = (
     InjectedBug(
         "a call without its caller's session token",
         "raftdoc.routing.rpc.encoding",
-        "min_index=tuple([(GroupId(group), Index(index)) for group, index in min_index]),",
+        "min_index=tuple([(group, index) for group, index in min_index]) if min_index else (),",
         "min_index=(),",
         "nodes",
         test="routing/test_rpc.py::test_request_options_and_response_metadata_are_carried_over_rpc",

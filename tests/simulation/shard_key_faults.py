@@ -143,9 +143,8 @@ SHARD_KEY_FAULTS = (
     _fault(
         "a binding used in a later layout",
         "raftdoc.database.writes.locator",
-        "        if KeyExpired.code in recorded",
-        "        located = located._replace(shards=(await self._get_record(request, database)).parts)\n"
-        "        if KeyExpired.code in recorded",
+        "return shards[number], Route(",
+        "return (new := (await self.get_record(request, database)).parts)[shard_of_place(use.place, len(new))], Route(",
         test=RACES + "delayed_insert_does_not_use_its_binding[split]",
     ),
     _fault(
@@ -179,7 +178,7 @@ SHARD_KEY_FAULTS = (
     _fault(
         "a home that creates a document without binding its id",
         "raftdoc.statemachine.shards.routes",
-        "            store_binding(staged, collection, id_key, Binding(place, ballot))\n",
+        "            store_binding(staged, collection, id_key, Binding(place, ballot), is_new=True)\n",
         "",
         test=LOCAL + "insert_in_the_home_of_its_id_takes_one_entry",
     ),

@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 
 from raftdoc.auth.permissions import row_filter_of
 from raftdoc.document import JsonValue
+from raftdoc.document.shard_hash import shard_of_place
 from raftdoc.errors import InvalidQuery, OnePartOnly
 from raftdoc.ids import GroupId
 from raftdoc.query.filters.filter import parse_filter
@@ -27,7 +28,7 @@ from raftdoc.query.reads.requests import AggregateQuery, DistinctQuery, GetManyQ
 from raftdoc.query.reads.search_inputs import needs_search_inputs
 from raftdoc.query.reads.selection import Selection
 from raftdoc.query.sharded.lists import split_get_many
-from raftdoc.query.sharded.targets import find_near_prefix, target_shards
+from raftdoc.query.sharded.targets import find_fixed_place, find_near_prefix, target_shards
 from raftdoc.query.spec_size import SHORT_QUERY_LIMITS
 from raftdoc.read_sets.collations import is_collated
 from raftdoc.read_sets.dependencies import own_collection_filter
@@ -47,8 +48,11 @@ def find_sole_shard(record: DatabaseRecord, distribution: Distribution, read: Pr
         return None
     if distribution.is_whole:
         return record.group
+    selection, shard_key = _get_selection(read), distribution.shard_key
+    if selection is not None and shard_key and (place := find_fixed_place(selection.filter, shard_key)) is not None:
+        return record.parts[shard_of_place(place, len(record.parts))]
     shards = to_query_shards(record.parts, distribution)
-    if (selection := _get_selection(read)) is not None:
+    if selection is not None:
         first, *others = target_shards(selection.filter, shards)
     elif isinstance(read.query, GetManyQuery):
         first, *others = split_get_many(read.query, shards).first

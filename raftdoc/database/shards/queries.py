@@ -186,8 +186,8 @@ class ShardedQueries:
             clear_frames(error.__traceback__)
             raise
         finally:
-            distribution = self._placements.distribution(database, collection)
-            if request.report.indexes and needs_other_indexes(request, distribution, work):
+            has_token = request.needs_token and request.report.indexes
+            if has_token and needs_other_indexes(request, self._placements.distribution(database, collection), work):
                 self._record_unqueried_groups(request, database, request.report.indexes[-1][0], [collection])
 
     async def _run_with_pending(
@@ -225,7 +225,7 @@ class ShardedQueries:
         record = self._directory.database_record(database)
         if record is None:
             raise NotFound("database", database)
-        distribution = self._placements.distribution(database, collection)
+        distribution = self._placements.distribution_in(record, collection)
         if request.snapshot is None and record.parts and not (pending and pending.strayed):
             # Fall back to the merge if the query turns out to need other shards.
             with suppress(OnePartOnly):
@@ -298,8 +298,10 @@ class ShardedQueries:
         Raises:
             OnePartOnly: the query needs other groups, or probably does.
         """
-        joined = joined_collections(work.query.pipeline.stages) if work.value.kind == "aggregate" else ()
-        others = {name: self._placements.distribution(database, name) for name in joined if name != OWN_COLLECTION}
+        others = {}
+        for name in joined_collections(work.query.pipeline.stages) if work.value.kind == "aggregate" else ():
+            if name != OWN_COLLECTION:
+                others[name] = self._placements.distribution(database, name)
         if others:
             if not may_join_in_shard(route.distribution, others.values(), work):
                 raise OnePartOnly("a join needs documents from other shards")

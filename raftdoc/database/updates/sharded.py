@@ -120,7 +120,8 @@ class ShardedUpdates:
         if id is None:
             raise OnePartOnly(f"the filter does not name one value of the shard key {shard_key}")
         use = find_id_use(spec, shard_key)
-        return await send(*await locator.locate_write(request, database, collection, shard_key, id, use))
+        record = await locator.get_record(request, database)
+        return await send(*await locator.locate_write(request, record, collection, shard_key, id_key(id), use))
 
     async def _change_many(
         self, request: Request, database: str, collection: str, spec: UpdateSpec

@@ -78,7 +78,7 @@ class DocumentLocator:
             Moved: the collection does not have this shard key.
             Resharded: a split has replaced the shards.
         """
-        record = await self._get_record(request, database)
+        record = await self.get_record(request, database)
         created = {key: use.place for key, use in uses.items() if use.place is not None}
         if created and self._node.is_read_only:
             raise AccessDenied("the folder is open read-only")
@@ -106,7 +106,7 @@ class DocumentLocator:
         This is safe because a shard accepts a write for any document that it stores. If the document has moved in the
         meantime, the router looks up its new shard.
         """
-        shards = (await self._get_record(request, database)).parts
+        shards = (await self.get_record(request, database)).parts
         return LocatedIds(shards, Route(collection, shard_key, {}), places, {}, {})
 
     def _find_formers(
@@ -124,7 +124,7 @@ class DocumentLocator:
         self, request: Request, database: str, collection: str, shard_key: str, id_keys: Iterable[bytes]
     ) -> LocatedIds:
         """Look up ids, with the consistency of the request. Raises like `locate_writes`."""
-        record = await self._get_record(request, database)
+        record = await self.get_record(request, database)
         route, bindings, _ = await self._look_up(request, record, Route(collection, shard_key, {}), id_keys, None)
         return LocatedIds(record.parts, with_permits(route, bindings), _list_places(bindings), {}, bindings)
 
@@ -136,20 +136,34 @@ class DocumentLocator:
         located = await self.locate_reads(own, database, collection, shard_key, uses)
         bindings = located.bindings
         if moving := _list_moving(bindings):
-            binder = self._router.create_binder(await self._get_record(own, database), located.route, own.deadline_ns)
+            binder = self._router.create_binder(await self.get_record(own, database), located.route, own.deadline_ns)
             bindings = {**bindings, **await binder.bind(dict.fromkeys(moving))}
         places = {key: uses[key].place if bound is None else bound.place for key, bound in bindings.items()}
         return located._replace(places=places, bindings=bindings)
 
     async def locate_write(
-        self, request: Request, database: str, collection: str, shard_key: str, id: DocumentId, use: IdUse
+        self, request: Request, record: DatabaseRecord, collection: str, shard_key: str, id_key: bytes, use: IdUse
     ) -> tuple[GroupId, Route]:
-        """Return the shard and the route for a write by id.
+        """Return the shard and the route for a write by id. `record` is from `get_record`.
 
         If a shard has recorded an earlier attempt of the request, return that shard, which will replay the outcome.
         Otherwise return the shard that the id is bound to.
         """
-        located = await self.locate_writes(request, database, collection, shard_key, {id_key(id): use})
+        shards, database = record.parts, record.name
+        if use.place is not None and not use.is_insert_only and not self._node.is_read_only:
+            # Fast path: nearly every id is new, or has never left the shard that its document belongs to.
+            number, wanted = shard_of_place(use.place, len(shards)), Route(collection, shard_key, {id_key: use.place})
+            outcome = await self._router.binds.bind(find_home(shards, id_key), wanted, request.deadline_ns)
+            bound = parse_binding(outcome.data[1][0]) if outcome.is_ok else None
+            if (
+                bound
+                and bound.target is None
+                and not bound.formers
+                and shard_of_place(bound.place, len(shards)) == number
+            ):
+                permit = bound.to_permit(is_by_id=request.idempotency is not None)
+                return shards[number], Route(collection, shard_key, {id_key: permit}, outcome.data[0])
+        located = await self.locate_writes(request, database, collection, shard_key, {id_key: use})
         recorded, route, key = dict(located.recorded), located.route, request.idempotency
         if key is not None and not use.is_insert_only:
             route = with_permits(route, located.bindings, is_by_id=True)
@@ -161,22 +175,20 @@ class DocumentLocator:
                 recorded |= {group: code for group, (_, code) in zip(located.formers, found, strict=True) if code}
         if KeyExpired.code in recorded.values():
             raise error_from_code(KeyExpired.code, {})
-        return next(iter(recorded), located.group_of(id)), route
+        return next(iter(recorded), located.group_of_key(id_key)), route
 
     async def locate_place(self, request: Request, database: str, place: int) -> GroupId:
         """Return the shard that serves a place, which is the hash of a shard key value."""
-        shards = (await self._get_record(request, database)).parts
+        shards = (await self.get_record(request, database)).parts
         return shards[shard_of_place(place, len(shards))]
 
-    async def find_creating_home(self, request: Request, database: str, key: bytes, use: IdUse) -> GroupId | None:
+    def find_creating_home(self, record: DatabaseRecord, key: bytes, use: IdUse) -> GroupId | None:
         """Return the shard that the id hashes to, if the write would create its document there. Otherwise None.
 
         Such a write needs no separate BIND command to record where the document is.
         """
-        if use.place is None:
-            return None
-        record = await self._get_record(request, database)
-        return find_home(record.parts, key) if self._is_home(record, key, use.place) else None
+        is_home = use.place is not None and self._is_home(record, key, use.place)
+        return find_home(record.parts, key) if is_home else None
 
     def _is_home(self, record: DatabaseRecord, key: bytes, place: int) -> bool:
         """Return whether an id and the hash of a shard key value (`place`) map to the same shard.
@@ -199,8 +211,10 @@ class DocumentLocator:
         variants = _iter_variants(generated)
         return next((id for id in variants if shard_of(hash_of(id_key(id)), count) == shard), generated)
 
-    async def _get_record(self, request: Request, database: str) -> DatabaseRecord:
-        record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
+    async def get_record(self, request: Request, database: str) -> DatabaseRecord:
+        """Return the record of a sharded database, if the request may use its current shards."""
+        record = self._directory.database_record(database)
+        record = record or await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
         self._directory.check_target(request, database, record.parts[0] if record.parts else record.group)
         if not record.parts:
             # Another database has taken over the name since the caller chose its way.

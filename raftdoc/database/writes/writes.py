@@ -15,7 +15,7 @@ from raftdoc.database.chunk_access import ChunkAccess, limits_writes
 from raftdoc.database.writes.predecessors import PreSplitKeyLookup
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId, format_id, id_key, with_id
-from raftdoc.errors import Moved, NotFound, RaftdocError
+from raftdoc.errors import KeyExpired, Moved, NotFound, RaftdocError
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index
 from raftdoc.levels import Feature
 from raftdoc.routing.directory import ClusterDirectory
@@ -29,11 +29,11 @@ from raftdoc.routing.outcomes import (
 from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import Request
 from raftdoc.routing.retries import ROUTING_ERRORS, RoutingRetries
-from raftdoc.routing.router import Reroute, Router
+from raftdoc.routing.router import Reroute, Router, may_be_misrouted
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.commands.bindings import Route
-from raftdoc.statemachine.commands.inspection import list_named_steps, list_writes, unwrap_guard
+from raftdoc.statemachine.commands.inspection import list_steps, list_writes, unwrap_guard
 from raftdoc.statemachine.commands.ops import Op, decode
 from raftdoc.statemachine.outcome import Idempotency, Outcome
 from raftdoc.statemachine.shards.bindings import IdUse, list_id_uses
@@ -185,6 +185,10 @@ class CommandWriter:
             (key := request.idempotency) is None
             or (request.has_fresh_key and not self._predecessors.may_predate_split(database, key))
         ):
+            record = self._directory.database_record(database)
+            shard_key = record and self._placements.distribution_in(record, collection).shard_key
+            if record is not None and record.parts and shard_key and can_restart and request.layout is None:
+                return self._write_keyed(request, command, names, record, shard_key)
             replica = self._placements.local_replica(request, database, collection, document)
         if replica is not None:
             known = self._directory.database_record(database)
@@ -193,6 +197,17 @@ class CommandWriter:
         if can_restart:
             return self._retries.run(self._write_to_remote_group, request, database, command, names)
         return self._write_to_remote_group(request, database, command, names)
+
+    async def _write_keyed(
+        self, request: Request, command: bytes, names: WriteErrorContext, record: DatabaseRecord, shard_key: str
+    ) -> Outcome:
+        """Make the first attempt of a write whose idempotency key needs no lookup, in a collection with a shard key."""
+        try:
+            return await self._send_keyed(request._replace(layout=record.layout), command, names, shard_key)
+        except ROUTING_ERRORS as error:
+            if error.outcome != "not_applied" or not (may_be_misrouted(error) or isinstance(error, KeyExpired)):
+                raise
+        return await self._retries.run(self._write_to_remote_group, request, names[0], command, names)
 
     async def _reroute(
         self,
@@ -271,7 +286,8 @@ class CommandWriter:
         database, collection, id, *_ = names
         assert id is not None, collection
         fields, locator = decode(unwrap_guard(command)), self._primary.locator
-        use = list_id_uses(shard_key, [step for _, step in list_named_steps(fields)]).get(id_key(id), IdUse())
+        key = id_key(id)
+        use = list_id_uses(shard_key, list_steps(fields)).get(key, IdUse())
         if fields.op == Op.CREATE and fields.generated_id is not None and use.place is not None:
             # Safety: alter the id only in a collection with a shard key. There, the shard key sends every retry to the
             # same shard, whose idempotency record detects the duplicate. Without a shard key, a retry with a different
@@ -280,8 +296,9 @@ class CommandWriter:
             document = with_id(fields.document, id)
             command = commands.create(collection, id, document, idempotency=request.idempotency, reports_id=True)
             command, names = add_write_guards(request, database, command), (database, collection, id, *names[3:])
-        key = id_key(id)
-        if (home := await locator.find_creating_home(request, database, key, use)) is not None:
+            key = id_key(id)
+        record = await locator.get_record(request, database)
+        if (home := locator.find_creating_home(record, key, use)) is not None:
             # Fast path: the id and the shard key map to the same shard, so no separate BIND has to record the
             # document's location. That shard raises Moved if the id has ever been in another shard, because an earlier
             # attempt of this request may be recorded there.
@@ -290,7 +307,7 @@ class CommandWriter:
             except Moved as moved:
                 if moved.outcome == "unknown":
                     raise
-        group, route = await locator.locate_write(request, database, collection, shard_key, id, use)
+        group, route = await locator.locate_write(request, record, collection, shard_key, key, use)
         return await self._send_routed(request, command, names, group, route)
 
     async def _send_routed(

@@ -5,10 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from raftdoc.document.key import ascending_key
+from raftdoc.document.shard_hash import place_of
 from raftdoc.limits import FILTER_VALUES_MAX
+from raftdoc.primitives.type_tags import OBJECT_ID_TAG
 from raftdoc.query.filters.ast import All, And, Compare, FilterNode, In, Regex
 from raftdoc.query.filters.fields import iter_conjuncts
 from raftdoc.query.filters.filter import Filter
+from raftdoc.query.filters.shapes import ShapedFilter
 from raftdoc.query.plans.bounds import conjunction_of, required_prefix
 from raftdoc.query.sharded.share import CollectionShards
 
@@ -21,6 +24,18 @@ def target_shards(filter: Filter, shards: CollectionShards) -> list[int]:
     never empty, so that some shard can report errors.
     """
     return next(candidate_shard_sets(filter, shards))
+
+
+def find_fixed_place(filter: Filter, shard_key: str) -> int | None:
+    """Fast path of `target_shards` for a filter that equates the shard key with a string, an integer or an ObjectId.
+
+    Return the place of that value, or None for any other filter. The filter's syntax tree is not built.
+    """
+    spec = filter.spec if type(filter) is ShapedFilter else None
+    # An `$and` could have an earlier condition on the shard key, which `target_shards` would choose.
+    value = spec.get(shard_key) if type(spec) is dict and "$and" not in spec else None
+    is_plain = type(value) is str or type(value) is int or (type(value) is dict and value.keys() == {OBJECT_ID_TAG})
+    return place_of(ascending_key(value)) if is_plain else None
 
 
 def candidate_shard_sets(filter: Filter, shards: CollectionShards) -> Iterator[list[int]]:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import nullcontext
 from functools import partial
+from math import inf
 from typing import Final
 
 from raftdoc.access.issuers import limit_for
@@ -21,6 +21,7 @@ from raftdoc.errors import (
 from raftdoc.ids import GroupId, NodeId
 from raftdoc.limits import ANSWERS_BYTES_MAX, CALLS_BYTES_MAX, CALLS_MAX, MIB, NS_PER_MS, NS_PER_S, PATIENT_CALLS_MAX
 from raftdoc.node.node import Node
+from raftdoc.primitives.records import Record
 from raftdoc.primitives.shared_budget import SharedBudget
 from raftdoc.routing.cancellation import CANCELLED_MESSAGE, Cancellation
 from raftdoc.routing.rpc.pieces import ResponseAssembler
@@ -30,24 +31,25 @@ RETURN_TRIP_MS_MAX: Final = 50
 """Time reserved for the response's trip back, so that the peer reports the RPC's fate before the caller times out."""
 RETURN_TRIP_DIVISOR: Final = 10
 """The reserved time is at most the remaining time divided by this."""
+SWEEP_GAP_NS_PER_RPC: Final = 5_000
+"""A search for expired RPCs visits every pending RPC. The next search waits at least this long for each of them, so
+that thousands of RPCs that expire one after another cannot occupy the event loop.
+"""
 
 
-class PendingRpc:
+class PendingRpc(Record):
     """An RPC that waits for its response."""
 
-    __slots__ = ("future", "group", "incoming", "is_patient", "is_write", "peer", "reserved_bytes")
-
-    def __init__(
-        self, peer: NodeId, group: GroupId, future: asyncio.Future[bytes], *, is_write: bool, is_patient: bool
-    ) -> None:
-        self.peer = peer
-        self.group = group
-        self.future = future
-        self.is_write = is_write
-        self.is_patient = is_patient
-        self.incoming = ResponseAssembler()
-        self.reserved_bytes = 0
-        """The size of the response, if it arrives in pieces."""
+    peer: NodeId
+    group: GroupId
+    future: asyncio.Future[bytes]
+    deadline_ns: int
+    is_write: bool
+    is_patient: bool
+    incoming: ResponseAssembler | None = None
+    """The pieces that have arrived, if the response has several."""
+    reserved_bytes: int = 0
+    """The size of the response, if it arrives in pieces."""
 
     def fail(self, error: RaftdocError) -> None:
         if not self.future.done():
@@ -73,6 +75,9 @@ class RpcClient:
         """The number and the total size of each group's RPCs that wait for a response."""
         self._byte_count = 0
         """The total size of the long responses that are arriving."""
+        self._sweep: asyncio.TimerHandle | None = None
+        """One timer for all deadlines. Nearly all RPCs end early, so a timer for each would only be cancelled again."""
+        self._sweep_ns = inf
         node.register_handler(ResponsePiece, self._on_response_piece)
         node.is_calling = self._is_calling
         node.add_peer_listener(self)
@@ -118,7 +123,7 @@ class RpcClient:
             raise DeadlineExceeded("the deadline passed before the request reached the node that has the data")
         self._next_id += 1
         request_id = self._next_id
-        waiting = PendingRpc(peer, group, self._loop.create_future(), is_write=is_write, is_patient=is_patient)
+        waiting = PendingRpc(peer, group, self._loop.create_future(), deadline_ns, is_write, is_patient)
         self._waiting[request_id] = waiting
         if is_patient:
             self._feeds.take(user, 1)
@@ -127,25 +132,47 @@ class RpcClient:
         left_ms = left_ns // NS_PER_MS
         timeout_ms = max(1, left_ms - min(RETURN_TRIP_MS_MAX, left_ms // RETURN_TRIP_DIVISOR))
         self._node.send(peer, group, DatabaseCall(request_id, operation, timeout_ms))
-        notifying = (
-            nullcontext() if cancellation is None else cancellation.call_on_cancel(partial(self._cancel, request_id))
-        )
-        on_departure = partial(self._withdraw, request_id, waiting)
+        if deadline_ns < self._sweep_ns:
+            self._schedule_sweep(deadline_ns)
+        if cancellation is not None:
+            cancellation.callbacks.append(on_cancel := partial(self._cancel, request_id))
         if departure is not None:
-            departure.add_done_callback(on_departure)
-        timer = self._loop.call_later(left_ns / NS_PER_S, waiting.time_out)
+            departure.add_done_callback(on_departure := partial(self._withdraw, request_id, waiting))
         try:
-            with notifying:
-                return await waiting.future
+            return await waiting.future
+        except BaseException:
+            self._withdraw(request_id, waiting)
+            raise
         finally:
-            timer.cancel()
+            if cancellation is not None:
+                cancellation.callbacks.remove(on_cancel)
             if departure is not None:
                 departure.remove_done_callback(on_departure)
             if is_patient:
                 self._feeds.release(user, 1)
             self._sent_count.release(group, 1)
             self._sent_bytes.release(group, len(operation))
-            self._remove_pending(request_id, waiting)
+            self._byte_count -= waiting.reserved_bytes
+            del self._waiting[request_id]
+
+    def _schedule_sweep(self, at_ns: int) -> None:
+        if self._sweep is not None:
+            self._sweep.cancel()
+        self._sweep_ns = at_ns
+        self._sweep = self._loop.call_later((at_ns - self._node.clock.now_ns()) / NS_PER_S, self._time_out_expired)
+
+    def _time_out_expired(self) -> None:
+        # The event loop has its own clock, so the timer can fire slightly early by the node's clock.
+        now_ns = max(self._node.clock.now_ns(), int(self._sweep_ns))
+        self._sweep, self._sweep_ns = None, inf
+        later = []
+        for waiting in self._waiting.values():
+            if waiting.deadline_ns <= now_ns:
+                waiting.time_out()
+            else:
+                later.append(waiting.deadline_ns)
+        if later:
+            self._schedule_sweep(max(min(later), now_ns + len(later) * SWEEP_GAP_NS_PER_RPC))
 
     def on_peer_unreachable(self, peer: NodeId) -> None:
         """Fail the RPCs to a peer whose link broke."""
@@ -173,6 +200,9 @@ class RpcClient:
                 waiting.fail(OutcomeUnknown(f"{peer} stopped answering after the write was sent"))
 
     def close(self) -> None:
+        if self._sweep is not None:
+            self._sweep.cancel()
+        self._sweep, self._sweep_ns = None, inf
         for waiting in self._waiting.values():
             if waiting.is_write:
                 waiting.fail(OutcomeUnknown("this node stopped before the answer came"))
@@ -190,13 +220,6 @@ class RpcClient:
         else:
             waiting.fail(Cancelled(CANCELLED_MESSAGE))
 
-    def _remove_pending(self, request_id: int, waiting: PendingRpc) -> None:
-        del self._waiting[request_id]
-        self._byte_count -= waiting.reserved_bytes
-        future = waiting.future
-        if not future.done() or future.cancelled() or future.exception() is not None:
-            self._withdraw(request_id, waiting)
-
     def _withdraw(self, request_id: int, waiting: PendingRpc, _: object = None) -> None:
         """Tell the peer that its work and its response for an RPC are no longer needed."""
         self._node.send(waiting.peer, waiting.group, ResponsePieceAck(request_id, 0, True))
@@ -205,8 +228,10 @@ class RpcClient:
         waiting = self._waiting.get(message.request_id)
         if waiting is None or waiting.peer != peer or waiting.future.done():
             return
-        incoming = waiting.incoming
-        if len(message.data) < message.total_bytes and not waiting.reserved_bytes:
+        if len(message.data) == message.total_bytes:
+            waiting.future.set_result(message.data)
+            return
+        if (incoming := waiting.incoming) is None:
             # Safety: the response to a write says whether it was applied, so it is never rejected. A feed cannot
             # request less than one entry, so its response may have any size if no other long response is arriving.
             is_needed = waiting.is_write or (waiting.is_patient and not self._byte_count)
@@ -214,6 +239,7 @@ class RpcClient:
                 detail = f"more than {ANSWERS_BYTES_MAX // MIB} MiB of long answers would be arriving from other nodes"
                 waiting.fail(OverBudget(detail))
                 return
+            incoming = waiting.incoming = ResponseAssembler()
             waiting.reserved_bytes = message.total_bytes
             self._byte_count += message.total_bytes
         answer = incoming.add(message)

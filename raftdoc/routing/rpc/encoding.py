@@ -16,6 +16,7 @@ from raftdoc.access.lookups import Bindings, Lookup
 from raftdoc.errors import RaftdocError
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
 from raftdoc.node.admission import NO_SLOT, Slot
+from raftdoc.primitives.records import FrozenRecord
 from raftdoc.query.context import QueryBudget
 from raftdoc.query.joined_reads import JoinedReads
 from raftdoc.routing.cancellation import Cancellation
@@ -78,7 +79,7 @@ def tuples_to_lists(value: MsgpackValue) -> MsgpackValue:
     return value
 
 
-class RpcCall(NamedTuple):
+class RpcCall(FrozenRecord, frozen=True):
     """A decoded RPC."""
 
     kind: RpcKind[Any]
@@ -181,7 +182,7 @@ def _decode_call(data: bytes, kinds: Mapping[str, RpcKind[Any]], deadline_ns: in
         RequestReport(),
         consistency=consistency,
         max_staleness_ms=max_staleness_ms,
-        min_index=tuple([(GroupId(group), Index(index)) for group, index in min_index]),
+        min_index=tuple([(group, index) for group, index in min_index]) if min_index else (),
         idempotency=None if idempotency is None else Idempotency(*idempotency),
         is_forwarded=True,
         attempt=attempt,
@@ -250,7 +251,7 @@ def _decode_response(kind: RpcKind[Result], data: bytes, request: Request) -> Re
     request.report.work = None if costs is None else QueryBudget(costs=RemoteCosts(*costs))
     request.report.violations = None if violations is None else tuple(violations)
     request.report.group = group
-    request.report.indexes = tuple([(GroupId(group), Index(index)) for group, index in indexes])
+    request.report.indexes = tuple([(group, index) for group, index in indexes])
     if not is_result:
         raise decode_error(*value)
     return kind.decode(value)

@@ -6,7 +6,6 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from inspect import isawaitable
 from typing import Any, Final, TypeAlias
 
 from raftdoc.access.issuers import limit_for
@@ -103,19 +102,21 @@ class RpcServer:
             result = self._perform(group, call)
         except Exception as error:  # noqa: BLE001  # Edge: whatever one request stumbles over ends that request.
             result = error
-        if not isawaitable(result):
+        if not hasattr(result, "__await__"):
             self._send_response(name, group, call, result)
             return
         task = asyncio.ensure_future(result)
         self._tasks[name] = task, call
         self._task_count.take(group, 1)
-        self._feeds.take(call.user, call.kind.is_patient)
+        if call.kind.is_patient:
+            self._feeds.take(call.user, 1)
         task.add_done_callback(partial(self._on_task_done, name, group, call))
 
     def _on_task_done(self, name: RpcId, group: GroupId, call: RpcCall, task: asyncio.Future[Any]) -> None:
         del self._tasks[name]
         self._task_count.release(group, 1)
-        self._feeds.release(call.user, call.kind.is_patient)
+        if call.kind.is_patient:
+            self._feeds.release(call.user, 1)
         if task.cancelled():
             if call.request.slot.queue is not None:
                 self._node.admission.finish(call.request.slot)
@@ -150,11 +151,14 @@ class RpcServer:
             result = self._to_peer_error(call, result)
         answer = encode_response(call.kind, call.request, result)
         byte_count = len(answer)
+        if byte_count <= ANSWER_PIECE_BYTES:
+            # A short response is sent immediately, so it does not count against the budget.
+            self._node.send(peer, group, ResponsePiece(request_id, 0, byte_count, answer))
+            return byte_count
         outgoing = self._outgoing.get(peer)
         if outgoing is None:
             outgoing = self._outgoing[peer] = ResponseSendQueue()
-        # A short response is sent immediately, so it does not count against the budget.
-        if len(answer) > ANSWER_PIECE_BYTES and not call.kind.is_write:
+        if not call.kind.is_write:
             held_bytes = sum(each.byte_count for each in self._outgoing.values())
             if held_bytes and held_bytes + len(answer) > ANSWERS_BYTES_MAX:
                 limit_mib = ANSWERS_BYTES_MAX // MIB

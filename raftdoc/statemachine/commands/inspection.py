@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgpack
 
 from raftdoc.errors import TooLarge, UpgradeUnfinished
 from raftdoc.levels import CLUSTER_VERSION_MAX
-from raftdoc.limits import COMMAND_BYTES_MAX, PIECE_BYTES
+from raftdoc.limits import COMMAND_BYTES_MAX, KIB, PIECE_BYTES
 from raftdoc.statemachine.commands.ops import (
     BULK_OPS,
     LEVEL_OFFSET,
@@ -33,6 +33,9 @@ from raftdoc.statemachine.documents.update_steps import (
 )
 from raftdoc.statemachine.idempotency.records import DERIVED_KEY_SEPARATOR
 from raftdoc.statemachine.transactions.transaction_limits import LARGE_LIMITS
+
+DECODED_BYTES_MAX: Final = 2 * KIB
+"""A command up to this size is decoded in full to read one field."""
 
 
 def is_supported(command: bytes) -> bool:
@@ -95,7 +98,8 @@ def unwrap_fence(command: bytes) -> bytes:
 
 def request_of(command: bytes) -> Any:
     """Return a command's `request` field: the idempotency key and its metadata, or None."""
-    return _FieldReader(command).read("request")
+    # An `Unpacker` clears 40 KB when it is created, which takes longer than decoding a short command.
+    return decode(command).request if len(command) <= DECODED_BYTES_MAX else _FieldReader(command).read("request")
 
 
 def writes_documents(command: bytes) -> bool:
@@ -154,18 +158,21 @@ def list_named_steps(fields: Command) -> list[tuple[str, WriteStep]]:
     """Like `list_writes`, for a decoded command. Return the collection and the step of each write."""
     if fields.op in TRANSACTION_OPS:
         return [(fields.collections[position], step) for position, step in fields.writes]
-    return [(fields.collection, step) for step in _list_steps(fields.op, fields)]
+    return [(fields.collection, step) for step in list_steps(fields)]
 
 
-def _list_steps(op: int, fields: Command) -> Sequence[WriteStep]:
+def list_steps(fields: Command) -> Sequence[WriteStep]:
+    """Return the writes of a decoded command that is not a transaction."""
+    op = fields.op
+    if op in (Op.PUT, Op.CREATE):
+        return [replace_step(fields.id_key, fields.document, upsert=True)]
     if op in (Op.MODIFY, Op.WRITE_MANY):
         return [fields.step] if op == Op.MODIFY else fields.steps
     if op == Op.DELETE:
         return [delete_step(fields.id_key)]
     if op == Op.CREATE_MANY:
         return [(StepKind.INSERT, *item) for item in zip(fields.items[::2], fields.items[1::2], strict=True)]
-    puts = [put[2:] for put in fields.puts] if op == Op.PUT_MANY else [(fields.id_key, fields.document)]
-    return [replace_step(key, document, upsert=True) for key, document in puts]
+    return [replace_step(*put[2:], upsert=True) for put in fields.puts]
 
 
 def unordered_bulk_key(command: bytes) -> tuple[str, str | None] | None:

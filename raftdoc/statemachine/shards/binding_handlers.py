@@ -34,21 +34,23 @@ def bind(target: DatabaseSlice, command: Command) -> Outcome:
     staged, places = target.staged, command.places
     collection = _find_collection(target, Route(command.collection, command.shard_key, {}), places)
     bound = {id_key: read_binding(staged, staged.keys, collection.id, id_key) for id_key in places}
-    new = [id_key for id_key, place in places.items() if place is not None and bound[id_key] is None]
     # Safety: a prepared transaction may rely on the absence of an unbound id, and has locked it only here.
-    if staged.progress.prepared_count and any(lock_of(staged, (collection.name, id_key)) for id_key in new):
-        raise RetryableConflict(Outcome(LOCKED, time_ms=staged.time_ms))
+    for id_key, place in places.items() if staged.progress.prepared_count else ():
+        if place is not None and bound[id_key] is None and lock_of(staged, (collection.name, id_key)):
+            raise RetryableConflict(Outcome(LOCKED, time_ms=staged.time_ms))
     ballot = staged.allocate_revisions() if staged.progress.feature_level >= Feature.FREE_IDS else 0
-    granted = {id_key: Binding(places[id_key], ballot) for id_key in new}
-    for id_key, old in bound.items() if ballot else ():
-        # Renew the binding's version (`ballot`) only for a writer that accepts its current shard. Moving an id to
-        # another shard requires an unchanged ballot, so otherwise two writers that try it could block each other
-        # forever.
-        if old is not None and old.target is None and places[id_key] in (None, old.place):
-            granted[id_key] = old._replace(ballot=ballot, vacant_ms=0)
-    for id_key, binding in granted.items():
-        store_binding(staged, collection, id_key, binding)
-    return _report_bindings(target, collection, (bound | granted).values(), ballot)
+    for id_key, place in places.items():
+        if (old := bound[id_key]) is None:
+            if place is not None:
+                bound[id_key] = new = Binding(place, ballot)
+                store_binding(staged, collection, id_key, new, is_new=True)
+        elif ballot and old.target is None and place in (None, old.place):
+            # Renew the binding's version (`ballot`) only for a writer that accepts its current shard. Moving an id to
+            # another shard requires an unchanged ballot, so otherwise two writers that try it could block each other
+            # forever.
+            bound[id_key] = new = old._replace(ballot=ballot, vacant_ms=0)
+            store_binding(staged, collection, id_key, new)
+    return _report_bindings(target, collection, bound.values(), ballot)
 
 
 def rebind(target: DatabaseSlice, command: Command) -> Outcome:

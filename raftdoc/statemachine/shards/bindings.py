@@ -124,7 +124,7 @@ def report_binding(binding: Binding | None, home: int, seen: int, level: int) ->
 
 def read_floors(staged: StagedWrites) -> dict[int, int]:
     """Return the lowest binding version (ballot) that this shard still accepts, by the shard that issues it."""
-    stored = staged.get(staged.keys.meta_key(FLOORS_META_NAME))
+    stored = staged.get_repeatedly(staged.keys.meta_key(FLOORS_META_NAME))
     return {} if stored is None else dict(msgpack.unpackb(stored))
 
 
@@ -142,11 +142,16 @@ def is_void(permit: Permit, floors: Mapping[int, int]) -> bool:
     return permit.ballot < floors.get(permit.home, 0) if permit.home else bool(floors)
 
 
-def store_binding(staged: StagedWrites, collection: Collection, id_key: bytes, binding: Binding | None) -> None:
-    """Store an id's binding, or remove it if None, and update the collection's count and digest of bindings."""
+def store_binding(
+    staged: StagedWrites, collection: Collection, id_key: bytes, binding: Binding | None, *, is_new: bool = False
+) -> None:
+    """Store an id's binding, or remove it if None, and update the collection's count and digest of bindings.
+
+    `is_new` means that the caller has just found the id unbound, which saves reading the engine again.
+    """
     assert collection.bindings is not None, collection.name
     key = staged.keys.index_prefix(collection.id, BINDINGS_ID) + id_key
-    old, new = staged.get(key), binding and _encode_binding(binding)
+    old, new = None if is_new else staged.get(key), binding and _encode_binding(binding)
     if old != new:
         staged.changes[key] = new
         count, digest = collection.bindings

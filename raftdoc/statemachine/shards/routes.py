@@ -8,11 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Collection as Many
 from collections.abc import Sequence
+from operator import itemgetter
+from typing import Final
 
 from raftdoc.levels import Feature
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.commands.bindings import Binding, Permit, Route, parse_permit
-from raftdoc.statemachine.commands.inspection import list_named_steps
+from raftdoc.statemachine.commands.inspection import list_named_steps, list_steps
 from raftdoc.statemachine.commands.ops import TRANSACTION_OPS, Command, decode
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.documents.update_steps import WriteStep, creates_document
@@ -34,6 +36,8 @@ from raftdoc.statemachine.shards.bindings import (
 from raftdoc.statemachine.shards.service import DEFAULT_DISTRIBUTION, MOVED, distribution_of
 from raftdoc.statemachine.transactions.checks import CheckKind
 from raftdoc.statemachine.transactions.locks import lock_of
+
+_ID_KEY_OF: Final = itemgetter(1)
 
 
 def apply_routed(target: DatabaseSlice, command: Command) -> Outcome:
@@ -72,18 +76,18 @@ def check_bindings(target: DatabaseSlice, command: Command, collections: Many[Co
     Raises:
         RetryableConflict: another shard has to run it, or it lacks bindings.
     """
-    staged, writes = target.staged, list_named_steps(command)
-    checks = command.checks if command.op in TRANSACTION_OPS else ()
+    staged, is_transaction = target.staged, command.op in TRANSACTION_OPS
+    writes = list_named_steps(command) if is_transaction else ()
     for collection in collections:
         name, shard_key = collection.name, collection.shard_key
         assert shard_key is not None, name
-        steps = [step for each, step in writes if each == name]
+        steps = [step for each, step in writes if each == name] if is_transaction else list_steps(command)
         route = target.routes.get(name)
         if route is not None and route.place is not None and not any(map(creates_document, steps)):
             # All documents with the filter's value are here, so an id that this shard lacks is absent.
             continue
-        checked = [key for at, kind, key, *_ in checks if kind != CheckKind.SINCE and command.collections[at] == name]
-        if route is not None and _has_all_permits(target, route, [*checked, *[step[1] for step in steps]]):
+        checked = _list_checked_ids(command, name) if is_transaction else []
+        if route is not None and _has_all_permits(target, route, [*checked, *map(_ID_KEY_OF, steps)]):
             continue
         byte_count = sum([len(field) for step in steps for field in step if type(field) is bytes])
         staged.charge_effort(DOCUMENT_EFFORT * (len(steps) + len(checked)) + byte_count // PARSED_BYTES_PER_US)
@@ -100,6 +104,10 @@ def check_bindings(target: DatabaseSlice, command: Command, collections: Many[Co
             lacking = _list_lacking_bindings(target, collection, route, uses, steps)
         if lacking:
             raise RetryableConflict(Outcome(UNBOUND, data=(name, shard_key, lacking), time_ms=staged.time_ms))
+
+
+def _list_checked_ids(command: Command, name: str) -> list[bytes]:
+    return [key for at, kind, key, *_ in command.checks if kind != CheckKind.SINCE and command.collections[at] == name]
 
 
 def _has_all_permits(target: DatabaseSlice, route: Route, id_keys: Sequence[bytes]) -> bool:
@@ -141,7 +149,7 @@ def _bind_own_ids(
             rest[id_key] = place
         else:
             ballot = ballot or staged.allocate_revisions()
-            store_binding(staged, collection, id_key, Binding(place, ballot))
+            store_binding(staged, collection, id_key, Binding(place, ballot), is_new=True)
     return rest
 
 

@@ -101,7 +101,7 @@ async def test_delayed_attempt_is_not_applied_after_its_document_has_returned(
         await write(Desk(desk.world, request=attempt()))
         await relocate(desk, A)
 
-    pause_after(monkeypatch, DocumentLocator, "locate_writes", retry_elsewhere)
+    pause_after(monkeypatch, DocumentLocator, "locate_write", retry_elsewhere)
     await write(Desk(desk.world, request=attempt()))
     assert await desk.find({}) == [{"_id": X, "tenant": A, "n": 1}]
 
@@ -135,7 +135,7 @@ async def test_delayed_insert_does_not_duplicate_a_document_that_has_left(
         monkeypatch.setattr(DocumentMover, "settle", lambda *_: let_pass(0))
         await move(desk, B)
 
-    pause_after(monkeypatch, DocumentLocator, "locate_writes", insert_and_move)
+    pause_after(monkeypatch, DocumentLocator, "locate_write", insert_and_move)
     with pytest.raises(DuplicateKey):
         await desk.insert(X, A)
     assert await desk.find({}) == [{"_id": X, "tenant": B}]

@@ -43,17 +43,17 @@ async def do_nothing(_: Desk) -> None:
 async def test_delayed_insert_does_not_use_its_binding(
     desk: Desk, monkeypatch: pytest.MonkeyPatch, free_ids: Callable[[Desk], Awaitable[None]]
 ) -> None:
-    locate_writes = DocumentLocator.locate_writes
+    locate_write = DocumentLocator.locate_write
 
     async def bind_and_lose_the_id(*arguments: Any) -> Any:
-        monkeypatch.setattr(DocumentLocator, "locate_writes", locate_writes)
-        located = await locate_writes(*arguments)
+        monkeypatch.setattr(DocumentLocator, "locate_write", locate_write)
+        located = await locate_write(*arguments)
         await free_ids(desk)
         await desk.insert(X, B)
         return located
 
     await desk.get(X)
-    monkeypatch.setattr(DocumentLocator, "locate_writes", bind_and_lose_the_id)
+    monkeypatch.setattr(DocumentLocator, "locate_write", bind_and_lose_the_id)
     with pytest.raises(DuplicateKey):
         await desk.insert(X, A)
     assert await desk.find({}) == [{"_id": X, "tenant": B}]
