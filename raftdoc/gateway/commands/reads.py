@@ -254,10 +254,8 @@ class ReadCommands:
             started = self._start_query(command, collection, request, answers.make_find_work, paging)
             if started is None and not command.is_in_transaction:
                 return self._continue_find(command, collection, request, size, paging)
-        if type(started) is FindResult and started.rest is None:
-            is_last = started.after is None or size.is_single or len(started.documents) == limit
-            if is_last and (batch := self._converter.try_convert_inline(started.documents)) is not None:
-                return _build_single_batch_response(command.namespace(collection), batch)
+        if type(started) is FindResult and (response := self._try_respond_inline(command, collection, size, started)):
+            return response
         if started is None and command.is_in_transaction:
             # A later page may have to see buffered writes, for which the request must state its collation.
             return self._find(command, collection, filter_, projection, limit)
@@ -267,8 +265,20 @@ class ReadCommands:
         self, command: MongoCommand, name: str, request: ReadRequest[FindQuery], size: _FindSize, paging: Paging | None
     ) -> Body:
         """Run a find through the general query path, after the caller has tried the fast path without success."""
-        page = self.run_query(command, command.database, name, request, answers.make_find_work, paging, has_missed=True)
-        return await self._open_find_cursor(command, name, request, size, page)
+        work = answers.make_find_work
+        try:
+            page = await self.run_query(command, command.database, name, request, work, paging, has_missed=True)
+        except IsView:
+            return await self._find_on_view(command, name, request, size)
+        page = page or _build_complete_result([])
+        response = self._try_respond_inline(command, name, size, page)
+        return response or await self._open_find_cursor(command, name, request, size, page)
+
+    def _try_respond_inline(self, command: MongoCommand, name: str, size: _FindSize, page: FindResult) -> Body | None:
+        """Return the response to a find if its first page is short and also its last, so that it needs no cursor."""
+        is_last = page.rest is None and (page.after is None or size.is_single or len(page.documents) == size.limit)
+        batch = self._converter.try_convert_inline(page.documents) if is_last else None
+        return None if batch is None else _build_single_batch_response(command.namespace(name), batch)
 
     def _can_start_inline(self, command: MongoCommand) -> bool:
         """Return whether a read can be parsed on the event loop, and needs no lookup before it runs."""
@@ -338,10 +348,15 @@ class ReadCommands:
                 command, namespace, found.fetch, size.batch, held_bytes=found.held_bytes, close=found.close
             )
         except IsView:
-            reject_text_on_view(request.kind, request.query)
-            # A find on a view runs as a pipeline, so its result is computed once for all batches.
-            stages = find_to_pipeline(request.body, request.query.skip, count)
-            page = await self._run_on_view(command, collection, stages, request.body)
+            return await self._find_on_view(command, collection, request, size)
+
+    async def _find_on_view(
+        self, command: MongoCommand, collection: str, request: ReadRequest[FindQuery], size: _FindSize
+    ) -> Body:
+        """Run a find as a pipeline, so that its result is computed once for all batches."""
+        reject_text_on_view(request.kind, request.query)
+        stages = find_to_pipeline(request.body, request.query.skip, size.first if size.is_single else size.limit)
+        page = await self._run_on_view(command, collection, stages, request.body)
         return await open_pipeline_cursor(self._sources, command, collection, page, size.batch)
 
     async def scan(self, command: MongoCommand, collection: str, page_bytes: int) -> FindBatchSource:
