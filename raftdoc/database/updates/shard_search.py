@@ -98,7 +98,7 @@ class ShardedSearch:
         if (claim := await self.locate_claim(own, database, collection, local, filter, groups)) is None:
             return None
         if not claim.owners:
-            replica = self._find_local_replica(groups)
+            replica = self._directory.find_any_replica(groups)
             if replica is None or database_machine(replica).distribution(collection) != distribution:
                 # No shard would be searched, so none would report that the change may belong to one of them.
                 return None
@@ -109,12 +109,9 @@ class ShardedSearch:
 
     def find_local_claim(self, collection: str, filter: JsonValue, groups: Sequence[GroupId]) -> ValueClaim | None:
         """Return the claim of a valid filter's unique value according to a local shard, or None if there is none."""
-        replica = self._find_local_replica(groups)
+        replica = self._directory.find_any_replica(groups)
         view = None if replica is None else database_machine(replica).claims
         return view.find_claim(collection, filter) if view is not None and isinstance(filter, dict) else None
-
-    def _find_local_replica(self, groups: Sequence[GroupId]) -> Replica | None:
-        return next(filter(None, map(self._directory.group_replica, groups)), None)
 
     async def locate_claim(
         self,
@@ -145,13 +142,14 @@ class ShardedSearch:
         local = self.find_local_claim(collection, filter, groups)
         if local is None or (groups[0], *local[:2]) not in self._complete_claims:
             return None
-        claim = self.find_local_claim(collection, filter, [groups[shard_of(hash_of(local.key), len(groups))]])
+        home = self._directory.claims_view(groups[shard_of(hash_of(local.key), len(groups))])
+        claim = home and home.read_again(collection, local)
         if claim is None or not claim.owner_hashes:
             return None
-        replica = self._directory.group_replica(groups[shard_of(claim.owner_hashes[-1], len(groups))])
+        owner = groups[shard_of(claim.owner_hashes[-1], len(groups))]
         # Safety: this replica may be ahead of the others, and have a later index that is not complete yet.
-        there = None if replica is None else self.find_local_claim(collection, filter, [replica.group])
-        return replica if there is not None and there[:2] == local[:2] else None
+        view = self._directory.claims_view(owner)
+        return self._directory.group_replica(owner) if view and view.read_again(collection, local) else None
 
     async def find_claim_here(
         self, request: Request, database: str, collection: str, filter: Mapping[str, JsonValue]

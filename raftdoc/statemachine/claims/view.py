@@ -87,6 +87,15 @@ class ClaimsView(NamedTuple):
             return None
         return self._read_claim(collection, *found)
 
+    def read_again(self, name: str, claim: ValueClaim) -> ValueClaim | None:
+        """Return this shard's version of a claim that another shard has found. None unless its index is usable here."""
+        collection = self.collections.get(name)
+        if collection is not None and collection.id == claim.collection_id:
+            for index in collection.indexes:
+                if index.claims is not None and index.claims.id == claim.table_id and index.definition.is_usable:
+                    return self._read_claim(collection, index.claims, claim.key)
+        return None
+
     def get_claim(self, name: str, index_name: str, value_key: bytes) -> ValueClaim | None:
         """Return the record of which documents may have a key of a unique index.
 
