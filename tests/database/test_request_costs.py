@@ -3,7 +3,9 @@
 Each request runs alone, in virtual time, and is counted until every replica has applied it. Its cost depends on the
 replicas that the receiving node has, so it is sent through several nodes, and the highest count is taken.
 
-A transaction on shards also reads the clock of each of their nodes once. Only that cost grows with the cluster.
+A transaction on shards also reads the clock of each of their nodes once. Only that cost grows with the cluster. Its
+first read fixes its snapshot, which must contain every acknowledged write of the shards that it may read later. If a
+node is not asked now, a write that it has just acknowledged cannot later be told from one that followed that read.
 
 If a change needs a larger budget, its commit says why. If it saves work, lower the budget.
 """
