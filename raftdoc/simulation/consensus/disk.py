@@ -8,6 +8,7 @@ that was durable, plus a prefix of the records that were being written, in whole
 from __future__ import annotations
 
 from collections import deque
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import NamedTuple
@@ -96,39 +97,67 @@ class DurableLogState:
         return mine == (*found, recovered.last_index) and tuple(runs) == tuple(recovered.term_runs)
 
 
-class Disk:
+class MemoryDisk:
+    """The log's files and the engine of one machine, with the faults that all simulation levels inject."""
+
+    def __init__(self, engine: MemoryEngine, segment_bytes: int, log_bytes_max: int) -> None:
+        self.files = MemoryFiles(capacity_bytes=CAPACITY_BYTES, auto_settle=False)
+        self.engine = engine
+        self._open = partial(SharedLog.open, DIRECTORY, segment_bytes=segment_bytes, reserve_bytes=RESERVE_BYTES)
+        self._log_bytes_max = log_bytes_max
+        self._epoch = 0
+
+    def open_log(self) -> SharedLog:
+        """Open the log with its current content."""
+        self._epoch += 1
+        log = self._open(log_bytes_max=self._log_bytes_max, files=self.files, epoch=self._epoch)
+        # Recovery's own changes (truncating a torn write, creating spare segments) are durable before anything depends
+        # on them.
+        self.files.make_durable()
+        return log
+
+    @property
+    def has_full_disk_fault(self) -> bool:
+        return self.files.capacity_bytes < CAPACITY_BYTES
+
+    def set_full(self, is_filled: bool) -> None:
+        """Make the disk full, or restore all of its space."""
+        used = CAPACITY_BYTES - self.files.free_bytes() if not self.has_full_disk_fault else 0
+        self.files.capacity_bytes = used if is_filled else CAPACITY_BYTES
+
+    def heal(self) -> None:
+        """End all disk faults. A process that has already hit an error stays affected by it."""
+        self.set_full(False)
+        self.engine.busy_writes = 0
+
+    def _lose_unsynced_writes(self, random: Random, *, loses_power: bool) -> None:
+        """Crash the process, or the whole machine if `loses_power`. Only a power loss discards the page cache."""
+        if loses_power:
+            self.files.crash(random)
+        else:
+            self.files.simulate_process_exit()
+        self.engine.crash(random)
+
+
+class Disk(MemoryDisk):
     """The disk of one node. It survives the node's crashes."""
 
     def __init__(self, segment_bytes: int, configuration: Configuration) -> None:
-        self.files = MemoryFiles(capacity_bytes=CAPACITY_BYTES, auto_settle=False)
-        self.engine = MemoryEngine()
+        super().__init__(MemoryEngine(), segment_bytes, 8 * segment_bytes)
         self.durable = DurableLogState()
         self.pending: deque[PendingRecord] = deque()
         self.log: SharedLog
-        self._segment_bytes = segment_bytes
         self._written_count = 0
         """The number of pending records that are written to the file but not synced. They may survive a crash."""
-        self._epoch = 0
         self._incarnation = FIRST_INCARNATION
         self._lost: list[PendingRecord] = []
         self._create_group(configuration)
 
     def open(self) -> RecoveredGroup:
         """Open the log and recover its current contents."""
-        self._epoch += 1
-        self.log = SharedLog.open(
-            DIRECTORY,
-            segment_bytes=self._segment_bytes,
-            reserve_bytes=RESERVE_BYTES,
-            log_bytes_max=8 * self._segment_bytes,
-            files=self.files,
-            epoch=self._epoch,
-        )
+        self.log = self.open_log()
         recovered = self.log.groups[GROUP]
         self._check_recovered_state(recovered)
-        # Recovery's own changes (truncating a torn write, creating spare segments) are durable before anything depends
-        # on them.
-        self.files.make_durable()
         return recovered
 
     def submit(self, record: LogRecord, now_ns: int, mark: LogMark | None, after: list[tuple[NodeId, Message]]) -> None:
@@ -163,44 +192,19 @@ class Disk:
         self._incarnation = Incarnation(self._incarnation + 1)
         return self._incarnation
 
-    @property
-    def has_full_disk_fault(self) -> bool:
-        return self.files.capacity_bytes < CAPACITY_BYTES
-
-    def set_full(self, is_filled: bool) -> None:
-        """Make the disk full, or restore all of its space."""
-        used = CAPACITY_BYTES - self.files.free_bytes() if not self.has_full_disk_fault else 0
-        self.files.capacity_bytes = used if is_filled else CAPACITY_BYTES
-
     def is_full(self) -> bool:
         """Return whether the log reports a full disk. The log is consulted only while the fault is active."""
         return self.has_full_disk_fault and self.log.is_disk_full()
 
-    def heal(self) -> None:
-        """End all disk faults. A process that has already hit an error stays affected by it."""
-        self.set_full(False)
-        self.engine.busy_writes = 0
-
     def crash(self, random: Random, *, loses_power: bool) -> None:
-        """Crash the process, or the whole machine if `loses_power`. Only a power loss discards the page cache."""
         self._lost = list(self.pending)[: self._written_count]
         self.pending.clear()
         self._written_count = 0
-        if loses_power:
-            self.files.crash(random)
-        else:
-            self.files.simulate_process_exit()
-        self.engine.crash(random)
+        self._lose_unsynced_writes(random, loses_power=loses_power)
 
     def _create_group(self, configuration: Configuration) -> None:
         """Make the group durable before anything else happens, as bootstrap does."""
-        log = SharedLog.open(
-            DIRECTORY,
-            segment_bytes=self._segment_bytes,
-            reserve_bytes=RESERVE_BYTES,
-            files=self.files,
-            epoch=0,
-        )
+        log = self._open(files=self.files, epoch=0)
         record = LogRecord(GROUP, hard_state=HardState(), configuration=configuration, incarnation=FIRST_INCARNATION)
         log.write([log.append([record])])
         self.files.make_durable()

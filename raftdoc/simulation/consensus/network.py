@@ -38,13 +38,11 @@ class Network:
         self._remembered: deque[SentMessage] = deque(maxlen=REPLAY_BUFFER_MESSAGES_MAX)
         self._answers: deque[SentMessage] = deque(maxlen=REPLAY_BUFFER_MESSAGES_MAX)
         self.is_calm = False
-        self.lost_count = 0
 
     def send(self, sender: NodeId, peer: NodeId, message: Message) -> bool:
         """Send a message. Return False if it is dropped immediately."""
         plan, random = self._plan, self._random
         if (sender, peer) in self._cut or (plan.drop and not self.is_calm and random.random() < plan.drop):
-            self.lost_count += 1
             return False
         self._remembered.append((sender, peer, message))
         if isinstance(message, AppendResponse):

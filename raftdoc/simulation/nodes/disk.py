@@ -9,20 +9,16 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from pathlib import Path
 from random import Random
 from typing import Final
 
 from raftdoc.node.log_writer import LogWriteTicket
+from raftdoc.simulation.consensus.disk import MemoryDisk
 from raftdoc.simulation.nodes.event_loop import VirtualLoop
 from raftdoc.simulation.nodes.plan import MS, NodeRunPlan
 from raftdoc.storage.log.log import SharedLog
-from raftdoc.storage.log.memory_files import MemoryFiles
 from raftdoc.storage.memory import MemoryEngine
 
-DIRECTORY: Final = Path("/memory")
-RESERVE_BYTES: Final = 1
-CAPACITY_BYTES: Final = 1 << 30
 HUNG_POLL_NS: Final = 100 * MS
 
 
@@ -38,12 +34,13 @@ class SimulatedEngine(MemoryEngine):
         self.on_flushed()
 
 
-class Disk:
+class Disk(MemoryDisk):
     """The disk of one machine. It survives the restarts of its node."""
 
+    engine: SimulatedEngine
+
     def __init__(self, loop: VirtualLoop, plan: NodeRunPlan, random: Random) -> None:
-        self.files = MemoryFiles(capacity_bytes=CAPACITY_BYTES, auto_settle=False)
-        self.engine = SimulatedEngine()
+        super().__init__(SimulatedEngine(), plan.segment_bytes, plan.log_bytes_max)
         self.slow_until_ns = 0
         self.is_hung = False
         """Whether log writes never finish."""
@@ -54,23 +51,6 @@ class Disk:
         self._loop = loop
         self._plan = plan
         self._random = random
-        self._epoch = 0
-
-    def open_log(self) -> SharedLog:
-        """Open the log with its current content."""
-        self._epoch += 1
-        log = SharedLog.open(
-            DIRECTORY,
-            segment_bytes=self._plan.segment_bytes,
-            reserve_bytes=RESERVE_BYTES,
-            log_bytes_max=self._plan.log_bytes_max,
-            files=self.files,
-            epoch=self._epoch,
-        )
-        # Recovery's own changes (truncating a torn write, creating spare segments) are durable before anything depends
-        # on them.
-        self.files.make_durable()
-        return log
 
     def next_write_latency_ns(self) -> int:
         """Return the duration of the next write."""
@@ -82,34 +62,19 @@ class Disk:
         """Whether a write completes within the node's cycle, as a very fast real write does."""
         return self._plan.has_inline_writes and not self.is_hung and self._loop.now_ns >= self.slow_until_ns
 
-    @property
-    def has_full_disk_fault(self) -> bool:
-        return self.files.capacity_bytes < CAPACITY_BYTES
-
-    def set_full(self, is_filled: bool) -> None:
-        """Make the disk full, or restore all of its space."""
-        used = CAPACITY_BYTES - self.files.free_bytes() if not self.has_full_disk_fault else 0
-        self.files.capacity_bytes = used if is_filled else CAPACITY_BYTES
-
     def fail(self) -> None:
         """Make every write fail with EIO until the process ends. Data already written can still be read."""
         self.is_failing = True
         self.files.fail_writes()
 
     def heal(self) -> None:
-        """End all disk faults. A process that has already hit an error stays affected by it."""
-        self.set_full(False)
+        super().heal()
         self.is_hung = False
-        self.engine.busy_writes = self.slow_until_ns = 0
+        self.slow_until_ns = 0
         self.crashes_on.clear()
 
     def crash(self, *, loses_power: bool = True) -> None:
-        """Crash the process, or the whole machine if `loses_power`. Only a power loss discards the page cache."""
-        if loses_power:
-            self.files.crash(self._random)
-        else:
-            self.files.simulate_process_exit()
-        self.engine.crash(self._random)
+        self._lose_unsynced_writes(self._random, loses_power=loses_power)
         self.engine.busy_writes = 0
         self.crashes_on.clear()
         self.is_failing = False
