@@ -10,6 +10,7 @@ from raftdoc.arrow import rows
 from raftdoc.client.errors import InvalidUse
 from raftdoc.client.tables import import_optional
 from raftdoc.client.typed import is_pandas
+from raftdoc.primitives.batching import fill_batches
 
 BATCH_ROWS_MAX: Final = 10_000
 BATCH_BYTES_MAX: Final = 8 * 1024 * 1024
@@ -102,9 +103,4 @@ def _iter_column_values(column: Any, name: str, pyarrow: Any) -> Iterator[Any]:
 
 def split_into_batches(lines: list[bytes]) -> Iterator[list[bytes]]:
     """Split encoded documents into request-sized lists."""
-    start = byte_count = 0
-    for stop, line in enumerate(lines, 1):
-        byte_count += len(line)
-        if byte_count >= BATCH_BYTES_MAX or stop - start >= BATCH_ROWS_MAX or stop == len(lines):
-            yield lines[start:stop]
-            start, byte_count = stop, 0
+    return fill_batches(lines, len, BATCH_BYTES_MAX, BATCH_ROWS_MAX)

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from raftdoc.limits import FILTER_VALUES_MAX
+from raftdoc.primitives.batching import fit_batches
 
 ID_LIST_BYTES_MAX: Final = 4096
 """A list of at most this many bytes never exceeds the limits of a filter, whatever its ids are."""
@@ -13,12 +14,4 @@ ID_LIST_BYTES_MAX: Final = 4096
 
 def split_id_lists(ids: Iterable[bytes], count_max: int = FILTER_VALUES_MAX) -> Iterator[list[bytes]]:
     """Split JSON-encoded ids into lists that each fit into a filter."""
-    some, byte_count = list[bytes](), 0
-    for id in ids:
-        byte_count += len(id)
-        if some and (len(some) == count_max or byte_count > ID_LIST_BYTES_MAX):
-            yield some
-            some, byte_count = [], len(id)
-        some.append(id)
-    if some:
-        yield some
+    return fit_batches(ids, len, ID_LIST_BYTES_MAX, count_max)

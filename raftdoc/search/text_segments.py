@@ -25,6 +25,7 @@ import orjson
 from xxhash import xxh3_128_hexdigest
 
 from raftdoc.errors import NotIndexable
+from raftdoc.primitives.batching import fill_batches
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.keys import ascending_field_key
 from raftdoc.query.indexes.text import TextFieldExtractor, prefix_paths
@@ -178,7 +179,7 @@ class TextWriter:
         terms: list[Array] = [np.array([term for term, _ in strings.prefixes], np.uint64)]
         numbers: list[Array] = [np.array([number for _, number in strings.prefixes], np.uint32)]
         for language, pieces in strings.pieces.items():
-            for some in _batch_for_lexicon(pieces):
+            for some in fill_batches(pieces, lambda piece: len(piece[0]) + 1, LEXICON_BATCH_BYTES):
                 texts, owners = zip(*some, strict=True)
                 found = self._lexicon.analyse(self._words_of((language, False, False)), texts, self._number)
                 has_term = found.terms != NO_TERM
@@ -194,15 +195,6 @@ class TextWriter:
     def finish(self) -> None:
         for _ in write_merged_segment(self._path, self._parts, self._forms):
             pass
-
-
-def _batch_for_lexicon(pieces: list[tuple[bytes, int]]) -> Iterator[list[tuple[bytes, int]]]:
-    start = byte_count = 0
-    for stop, (piece, _) in enumerate(pieces, 1):
-        byte_count += len(piece) + 1
-        if byte_count >= LEXICON_BATCH_BYTES or stop == len(pieces):
-            yield pieces[start:stop]
-            start, byte_count = stop, 0
 
 
 def _build_postings_part(terms: Array, strings: Array, facts: list[tuple[int, int, float]]) -> PostingsPart:

@@ -7,7 +7,7 @@ its types are inferred. A thread then converts it, one small block at a time.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from functools import partial
 from typing import Any, Final, TypeVar
@@ -25,6 +25,7 @@ from raftdoc.errors import NotAcceptable
 from raftdoc.limits import KIB
 from raftdoc.platform.extras import format_extra_hint
 from raftdoc.platform.threads import wait_despite_cancellation
+from raftdoc.primitives.batching import fill_batches
 from raftdoc.query.spill import SpillFile
 
 T = TypeVar("T")
@@ -86,7 +87,7 @@ class ArrowStreams(Resource):
             result = _SpooledResult(spill.create())
             async with aclosing(pages):
                 async for page in pages:
-                    for documents in _split_into_blocks(page):
+                    for documents in fill_batches(page, len, BLOCK_BYTES):
                         call.request.check_not_cancelled()
                         await self._run_in_thread(partial(result.add, documents))
             start = await self._run_in_thread(partial(result.encode_stream_start, about))
@@ -139,12 +140,3 @@ class _SpooledResult:
 def _object_count(block: bytes) -> int:
     """Return an upper bound on the cells in a column of objects. A null in place of an object takes a cell too."""
     return block.count(b"{") + block.count(b"null")
-
-
-def _split_into_blocks(documents: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
-    start = byte_count = 0
-    for stop, document in enumerate(documents, 1):
-        byte_count += len(document)
-        if byte_count >= BLOCK_BYTES or stop == len(documents):
-            yield documents[start:stop]
-            start, byte_count = stop, 0

@@ -19,6 +19,7 @@ from raftdoc.document.document import id_json
 from raftdoc.document.types import KEY_STRING
 from raftdoc.errors import Compacted
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index
+from raftdoc.primitives.batching import fill_batches
 from raftdoc.query.context import QueryBudget
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.statemachine.changes.log import LoggedChange
@@ -124,14 +125,7 @@ def split_events_by_size(
     events: Sequence[ChangeFeedEvent], piece_bytes: int, *, event_bytes: int = 0
 ) -> list[tuple[ChangeFeedEvent, ...]]:
     """Split events into runs of about `piece_bytes`. An event's size is its documents plus `event_bytes`."""
-    pieces = []
-    start = byte_count = 0
-    for end, event in enumerate(events, 1):
-        byte_count += event_bytes + event.byte_count
-        if byte_count >= piece_bytes or end == len(events):
-            pieces.append(tuple(events[start:end]))
-            start, byte_count = end, 0
-    return pieces
+    return [*map(tuple, fill_batches(events, lambda event: event_bytes + event.byte_count, piece_bytes))]
 
 
 class FeedBatch(NamedTuple):

@@ -30,6 +30,7 @@ from raftdoc.errors import InvalidDocument
 from raftdoc.gateway.codec.pieces import ChunkedBsonDecoder, encode_in_pieces
 from raftdoc.gateway.codec.references import decode_documents
 from raftdoc.limits import KIB, MONGO_DOCUMENT_BYTES_MAX
+from raftdoc.primitives.batching import fit_batches
 
 Document = dict[str, Any]
 
@@ -89,16 +90,7 @@ def _grouping_key(value: Any, layout: BucketLayout) -> object:
 
 
 def _split_by_bucket_limits(group: Iterable[Document]) -> Iterator[list[Document]]:
-    run: list[Document] = []
-    byte_count = 0
-    for measurement in group:
-        size = len(encode_in_pieces(measurement))
-        if run and (len(run) == BUCKET_MEASUREMENTS_MAX or byte_count + size > BUCKET_BYTES_MAX):
-            yield run
-            run, byte_count = [], 0
-        run.append(measurement)
-        byte_count += size
-    yield run
+    return fit_batches(group, lambda each: len(encode_in_pieces(each)), BUCKET_BYTES_MAX, BUCKET_MEASUREMENTS_MAX)
 
 
 def _compute_min_or_max(choose: Callable[[list[Any]], Any], values: list[Any]) -> Any:

@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 import orjson
 
 from raftdoc.ids import REVISION_ORDINAL_BITS
+from raftdoc.primitives.batching import fill_batches
 
 DOCUMENT: Final = b',"document":'
 TOKEN: Final = b',"token":"'
@@ -66,16 +67,7 @@ def without_token(line: bytes) -> tuple[bytes, str]:
 
 def in_batches(records: Iterator[Record]) -> Iterator[list[Record]]:
     """Yield records in batches that are limited by count and by size."""
-    batch: list[Record] = []
-    byte_count = 0
-    for record in records:
-        batch.append(record)
-        byte_count += len(record.line)
-        if len(batch) >= BATCH_RECORDS or byte_count >= BATCH_BYTES:
-            yield batch
-            batch, byte_count = [], 0
-    if batch:
-        yield batch
+    return fill_batches(records, lambda record: len(record.line), BATCH_BYTES, BATCH_RECORDS)
 
 
 def parse_record(line: bytes) -> Record:

@@ -24,6 +24,7 @@ from raftdoc.client.errors import NotFound, RaftdocError
 from raftdoc.client.options import CallOptions
 from raftdoc.document import id_key
 from raftdoc.document.names import FILE_COLLECTIONS
+from raftdoc.primitives.batching import fit_batches
 from raftdoc.query.collections.options import select_creation_time_options, select_mutable_options
 from raftdoc.tools.backup.archive import BackupArchive
 from raftdoc.tools.backup.chains import RestorePoint, describe_writer_conflicts
@@ -178,16 +179,8 @@ async def _read_documents(
 
 def iter_batches(store: sqlite3.Connection, name: str) -> Iterator[list[bytes]]:
     """Yield the documents of a collection in insertion order. A very large document is a batch of its own."""
-    batch: list[bytes] = []
-    byte_count = 0
-    for (body,) in store.execute("SELECT body FROM documents WHERE collection = ? ORDER BY number, id", (name,)):
-        if batch and (len(batch) == INSERT_BATCH_SIZE or byte_count + len(body) > INSERT_BYTES_MAX):
-            yield batch
-            batch, byte_count = [], 0
-        batch.append(body)
-        byte_count += len(body)
-    if batch:
-        yield batch
+    rows = store.execute("SELECT body FROM documents WHERE collection = ? ORDER BY number, id", (name,))
+    return fit_batches((body for (body,) in rows), len, INSERT_BYTES_MAX, INSERT_BATCH_SIZE)
 
 
 class _LiveDatabase:

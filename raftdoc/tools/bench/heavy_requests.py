@@ -9,7 +9,10 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any, Final, NamedTuple
+
+from raftdoc.primitives.batching import fill_batches
 
 ARRAYS = "arrays"
 """100 documents with 2,000 numbers each."""
@@ -42,15 +45,7 @@ class HeavyCollection(NamedTuple):
 
     def bodies(self) -> Iterator[bytes]:
         """Yield the documents as NDJSON bodies of a few MiB."""
-        lines, byte_count = [], 0
-        for document in self.documents():
-            lines.append(json.dumps(document, separators=(",", ":")).encode())
-            byte_count += len(lines[-1])
-            if byte_count >= BATCH_BYTES:
-                yield b"\n".join(lines)
-                lines, byte_count = [], 0
-        if lines:
-            yield b"\n".join(lines)
+        return map(b"\n".join, fill_batches(map(_encode, self.documents()), len, BATCH_BYTES))
 
 
 class HeavyRequest(NamedTuple):
@@ -91,8 +86,12 @@ def _row(number: int) -> dict[str, Any]:
     return {"_id": number, "n": number, "m": number % 100, "s": f"{number * 7919 % 1_000_003:07}", "t": "x" * 320}
 
 
+def _encode(value: Any) -> bytes:
+    return json.dumps(value, separators=(",", ":")).encode()
+
+
 def _json(value: Any) -> Callable[[], bytes]:
-    return lambda: json.dumps(value, separators=(",", ":")).encode()
+    return partial(_encode, value)
 
 
 def _range(count: int) -> dict[str, Any]:
@@ -131,16 +130,12 @@ def _schema() -> dict[str, Any]:
     return {"$jsonSchema": {"properties": {"a": {"items": {"allOf": [keywords] * 40}}}}}
 
 
-def _ndjson(documents: Iterator[dict[str, Any]]) -> bytes:
-    return b"\n".join([json.dumps(document, separators=(",", ":")).encode() for document in documents])
-
-
 def _with_64_fields(number: int) -> dict[str, Any]:
     return {f"f{k}": number * 64 + k for k in range(64)}
 
 
 def _bulk(name: str, path: str, count: int) -> HeavyRequest:
-    body = lambda: _ndjson(map(_with_64_fields, range(count)))  # noqa: E731
+    body = lambda: b"\n".join(map(_encode, map(_with_64_fields, range(count))))  # noqa: E731
     return HeavyRequest(name, MANY_INDEXES, "POST", path, body, "application/x-ndjson")
 
 

@@ -21,6 +21,7 @@ from bson.raw_bson import RawBSONDocument
 
 from raftdoc.gateway.options.time_series import BUCKETS_PREFIX
 from raftdoc.limits import MIB, MONGO_DOCUMENT_BYTES_MAX
+from raftdoc.primitives.batching import fill_batches
 from raftdoc.telemetry.reasons import describe_failure
 from raftdoc.tools.console import CannotRun
 from raftdoc.tools.mongodb.documents import LENGTH_BYTES, decode
@@ -151,21 +152,17 @@ def read_pages(file: Path) -> Iterator[list[bytes]]:
     Raises:
         CannotRun: the file is corrupt or truncated.
     """
-    page: list[bytes] = []
-    byte_count = 0
+    return fill_batches(_read_documents(file), len, PAGE_BYTES, PAGE_DOCUMENTS_MAX)
+
+
+def _read_documents(file: Path) -> Iterator[bytes]:
     with _translate_read_errors(file), _open(file) as stream:
         while head := stream.read(LENGTH_BYTES):
             size = int.from_bytes(head, "little")
             raw = head + stream.read(size - LENGTH_BYTES) if LENGTH_BYTES < size <= RAW_BYTES_MAX else b""
             if len(raw) != size or not raw.endswith(b"\0"):
                 raise ValueError("a document is cut short or damaged")
-            page.append(raw)
-            byte_count += size
-            if len(page) >= PAGE_DOCUMENTS_MAX or byte_count >= PAGE_BYTES:
-                yield page
-                page, byte_count = [], 0
-    if page:
-        yield page
+            yield raw
 
 
 def _open(file: Path) -> BufferedIOBase:
