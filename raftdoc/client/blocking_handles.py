@@ -234,7 +234,7 @@ class Watch(Generic[DocumentT]):
                 yield from batch
 
 
-def _iter_stream(portal: Portal, items: AsyncGenerator[T, None]) -> Generator[T, None, None]:
+def _iter_stream(portal: Portal, items: AsyncIterator[T]) -> Generator[T, None, None]:
     try:
         while (item := portal.run(_next_or_none(items))) is not None:
             yield item
@@ -252,12 +252,7 @@ class Download:
 
     @stays_failed
     def __iter__(self) -> Iterator[bytes]:
-        pieces = aiter(self._inner)
-        try:
-            while (piece := self._portal.run(_next_or_none(pieces))) is not None:
-                yield piece
-        finally:
-            self._portal.leave(_close_async_generator(pieces))
+        yield from _iter_stream(self._portal, aiter(self._inner))
 
     read = make_blocking(AsyncDownload.read)
 

@@ -46,12 +46,12 @@ def program_command() -> str:
     return PROGRAM if found is not None and Path(found).samefile(started) else system.quote_command([str(started)])
 
 
-def show(text: str, *, to_errors: bool = False, flush: bool = False) -> None:
-    """Print text unchanged. `to_errors` sends it to standard error.
+def show(text: str, *, flush: bool = False) -> None:
+    """Print text unchanged.
 
     Use `flush` only for progress output. Flushing a closed pipe raises before the command can return its exit code.
     """
-    print(text, file=sys.stderr if to_errors else sys.stdout, flush=flush)
+    print(text, flush=flush)
 
 
 def print_error(*lines: str) -> None:

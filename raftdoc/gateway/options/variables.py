@@ -25,6 +25,8 @@ from raftdoc.query.values.regex import PATTERN_TAG
 
 LET_READS_FIELD_ERROR_CODE: Final = 4890500
 """MongoDB's error code for a `let` variable that reads a field of a document."""
+_FILTER_FIELDS: Final = {"$vectorSearch": "filter", "$geoNear": "query"}
+"""The stages that have a filter in one field, and expressions in the others."""
 _NESTED_PIPELINE_FIELDS: Final = {"$lookup": "pipeline", "$unionWith": "pipeline", "$merge": "whenMatched"}
 """Maps each stage that contains a nested pipeline to the field that holds it."""
 _LOGICAL_OPERATORS: Final = frozenset({"$and", "$or", "$nor"})
@@ -130,9 +132,9 @@ def _substitute_in_stage(name: str, spec: Any, values: Mapping[str, Any]) -> Any
         return _substitute_in_filter(spec, values)
     if name == "$facet" and isinstance(spec, dict):
         return {branch: _substitute_in_pipeline(pipeline, values) for branch, pipeline in spec.items()}
-    if name == "$vectorSearch" and isinstance(spec, dict):
+    if name in _FILTER_FIELDS and isinstance(spec, dict):
         return {
-            part: (_substitute_in_filter if part == "filter" else _substitute_in_expression)(each, values)
+            part: (_substitute_in_filter if part == _FILTER_FIELDS[name] else _substitute_in_expression)(each, values)
             for part, each in spec.items()
         }
     if name == "$rankFusion":
@@ -140,11 +142,6 @@ def _substitute_in_stage(name: str, spec: Any, values: Mapping[str, Any]) -> Any
     if name == "$graphLookup" and isinstance(spec, dict):
         substitute = {"startWith": _substitute_in_expression, "restrictSearchWithMatch": _substitute_in_filter}
         return {part: substitute[part](each, values) if part in substitute else each for part, each in spec.items()}
-    if name == "$geoNear" and isinstance(spec, dict):
-        return {
-            part: (_substitute_in_filter if part == "query" else _substitute_in_expression)(each, values)
-            for part, each in spec.items()
-        }
     if name in _NESTED_PIPELINE_FIELDS and isinstance(spec, dict):
         member = _NESTED_PIPELINE_FIELDS[name]
         let = spec.get("let")
