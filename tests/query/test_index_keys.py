@@ -8,14 +8,19 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from raftdoc.document import compare, encode_key
+from raftdoc.document.key import BYTE_INVERSION_TABLE
 from raftdoc.document.path import MISSING, values_at
 from raftdoc.errors import NotIndexable
 from raftdoc.limits import INDEX_BYTES_PER_DOCUMENT_MAX
 from raftdoc.query.indexes.entries import KeyMaker
-from raftdoc.query.indexes.keys import decode_values, field_key
+from raftdoc.query.indexes.keys import ascending_field_key, decode_values
 from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.indexes.work import SHORT_KEY_BYTES, SMALL_ENTRIES_MAX, IndexingBudget
 from tests.document.values import json_values, scalars
+
+
+def field_key(value: object, *, descending: bool) -> bytes:
+    return ascending_field_key(value).translate(BYTE_INVERSION_TABLE if descending else None)
 
 
 def key_maker(fields: dict[str, int], **options: object) -> KeyMaker:

@@ -226,8 +226,8 @@ STATE = (
     InjectedBug(
         "a unique index that does not look at its own slice",
         "raftdoc.statemachine.indexes.maintenance",
-        "        taken = target.staged.get(key)\n",
-        "        taken = target.staged.engine.get(key)\n",
+        "and staged.get(index.prefix + made[0]):",
+        "and staged.engine.get(index.prefix + made[0]):",
         "nodes",
         test="statemachine/indexes/test_indexes.py::test_documents_of_a_bulk_are_rejected_individually",
     ),

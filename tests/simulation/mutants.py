@@ -179,9 +179,9 @@ NODES = (
     ),
     InjectedBug(
         "an index that keeps what was deleted",
-        "raftdoc.statemachine.indexes.maintenance",
-        "    plan.index.remove_entries(staged, id_key, plan.removed)\n",
-        "",
+        "raftdoc.statemachine.indexes.records",
+        "removed[1])\n            changes[key] = None\n",
+        "removed[1])\n",
     ),
     InjectedBug(
         "a node that has caught up is never let in",

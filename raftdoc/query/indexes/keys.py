@@ -21,7 +21,7 @@ import orjson
 
 from raftdoc.document import decode_key
 from raftdoc.document.json_writer import encode_json, encode_json_trimmed
-from raftdoc.document.key import BYTE_INVERSION_TABLE, ascending_key
+from raftdoc.document.key import ascending_key
 from raftdoc.document.path import MISSING
 
 EMPTY_ARRAY_KEY: Final = b"\x08"
@@ -38,13 +38,8 @@ LOSSLESS_KEY_TYPES: Final = frozenset({str, int, bool, type(None)})
 """The types whose values a key represents exactly."""
 
 
-def field_key(value: Any, *, descending: bool) -> bytes:
-    """Return the key of the value of one field; MISSING counts as null."""
-    return ascending_field_key(value).translate(BYTE_INVERSION_TABLE) if descending else ascending_field_key(value)
-
-
 def ascending_field_key(value: Any) -> bytes:
-    """Return `field_key` for an ascending field."""
+    """Return the key of the value of an ascending field; MISSING counts as null."""
     if value is MISSING:
         return _NULL_KEY
     return EMPTY_ARRAY_KEY if value is EMPTY_ARRAY else ascending_key(value)

@@ -10,6 +10,7 @@ The entries are an on-disk format: it can be extended, but nothing in it ever ch
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from itertools import repeat
 from typing import Any, Final
 
 from raftdoc.document import JsonValue
@@ -32,7 +33,6 @@ from raftdoc.query.indexes.keys import (
     ascending_field_key,
     encode_exact_value,
     encode_exact_values,
-    field_key,
 )
 from raftdoc.query.indexes.membership import PartialIndexFilter
 from raftdoc.query.indexes.searches import IndexSearch, Restrictions
@@ -49,6 +49,7 @@ PARALLEL_ARRAYS: Final = 171
 """MongoDB's error code."""
 
 _Path = tuple[str, ...]
+_ALWAYS_MISSING: Final = repeat(MISSING)
 
 
 class OrderedIndexKind:
@@ -90,6 +91,9 @@ class OrderedKeyMaker:
         "_array",
         "_descending",
         "_filter",
+        "_heads",
+        "_inversions",
+        "_is_nested",
         "_is_positional",
         "_none",
         "_parent",
@@ -105,6 +109,9 @@ class OrderedKeyMaker:
         self._paths = tuple([parse_path(path, "") for path, _ in definition.fields])
         self._parent = _common_parent(self._paths)
         self._descending = tuple([direction == -1 for _, direction in definition.fields])
+        self._inversions = [BYTE_INVERSION_TABLE if each else None for each in self._descending]
+        self._heads = [path[0] for path in self._paths]
+        self._is_nested = max(map(len, self._paths)) > 1
         self._sparse = definition.sparse
         self._is_positional = definition.positional
         self._filter = PartialIndexFilter.for_index(definition)
@@ -112,7 +119,7 @@ class OrderedKeyMaker:
         self._array = (True,)
         self._none = IndexEntries({}, self._plain)
         is_simple = self._filter is None and not has_array_position(definition)
-        self.source_fields = frozenset([path[0] for path in self._paths]) if is_simple else None
+        self.source_fields = frozenset(self._heads) if is_simple else None
         """The top-level fields that determine the entries: see `KeyMaker.source_fields`.
 
         None if the index is partial, or if a path component may be an array index.
@@ -128,56 +135,51 @@ class OrderedKeyMaker:
         Raises:
             NotIndexable: a key over its limit, too many entries, too much work, or parallel arrays.
         """
-        if work is None:
-            work = IndexingBudget(None)
-        if self._filter is not None and not self._filter.includes(document, work):
+        if self._filter is not None and not self._filter.includes(document, work := work or IndexingBudget(None)):
             return self._none
-        paths = self._paths
-        if len(paths) == 1:
-            return self._single_field_entries(document, paths[0], work)
-        values: list[Any] = []
-        for path in paths:
-            value: Any = document
-            for name in path:
-                if type(value) is not dict:
-                    break
-                value = value.get(name, MISSING)
-            else:
-                if type(value) is not list:
-                    values.append(value)
-                    continue
-            if type(value) is list:
-                return self._expand_arrays(document, work)
-            values.append(MISSING)
-        if self._sparse and all(value is MISSING for value in values):
-            return self._none
-        key, exact = self._encode_compound_key(values), encode_exact_values(values)
+        entry = self.build_scalar_entry(document)
+        if entry is None:
+            work = work or IndexingBudget(None)
+            is_single = len(self._paths) == 1
+            return self._single_field_entries(document, work) if is_single else self._expand_arrays(document, work)
+        key, exact = entry
         if len(key) > SHORT_KEY_BYTES:
-            self._charge_compound_key(key, exact, work)
-        return IndexEntries({key: exact}, self._plain)
+            self._charge_compound_key(key, exact if len(self._paths) > 1 else b"", work or IndexingBudget(None))
+        return IndexEntries({key: exact}, self._plain) if key else self._none
 
-    def _single_field_entries(self, document: dict[str, JsonValue], path: _Path, work: IndexingBudget) -> IndexEntries:
-        """Return the entries in an index of one field."""
+    def build_scalar_entry(self, document: dict[str, JsonValue]) -> tuple[bytes, bytes] | None:
+        """Return the value key and `exact` of a document's only entry, or None if a path has an array.
+
+        The key is empty if a sparse index omits the document. This checks neither the partial filter nor any limit.
+        """
+        values: list[Any] = [*map(document.get, self._heads, _ALWAYS_MISSING)]
+        if self._is_nested:
+            values = [*map(_descend_to_array_or_end, values, self._paths)]
+        if LOSSLESS_KEY_TYPES.issuperset(map(type, values)):
+            return b"".join(map(bytes.translate, map(ascending_key, values), self._inversions)), b""
+        if list in map(type, values):
+            return None
+        if self._sparse and values.count(MISSING) == len(values):
+            return b"", b""
+        return self._encode_compound_key(values), encode_exact_values(values)
+
+    def _single_field_entries(self, document: dict[str, JsonValue], work: IndexingBudget) -> IndexEntries:
+        """Return the entries in an index of one field, whose path has an array."""
         value: Any = document
-        names_left = len(path)
-        for name in path:
+        names_left = len(self._paths[0])
+        for name in self._paths[0]:
             if type(value) is list:
                 made = self._entries_of_objects(value, name, work) if names_left == 1 else None
                 return made or self._expand_arrays(document, work)
-            value = value.get(name, MISSING) if type(value) is dict else MISSING
+            value = value[name]
             names_left -= 1
-        if type(value) is list:
-            return self._entries_of_array(value, work)
-        if value is MISSING and self._sparse:
-            return self._none
-        return IndexEntries({self._encode_single_key(value, work): encode_exact_value(value)}, self._plain)
+        return self._entries_of_array(value, work)
 
     def _entries_of_array(self, elements: list[Any], work: IndexingBudget) -> IndexEntries:
         """Return the entries for the elements of an array at the end of the only path."""
         if not elements:
-            return IndexEntries(
-                {self._encode_single_key(EMPTY_ARRAY, work): encode_exact_value(EMPTY_ARRAY)}, self._array
-            )
+            key = self._encode_compound_key([EMPTY_ARRAY])
+            return IndexEntries({key: encode_exact_value(EMPTY_ARRAY)}, self._array)
         work.charge_values(len(elements), len(elements), self.name)
         entries = self._entries_of_values(elements, work)
         work.check_entries(len(entries), self.name)
@@ -280,20 +282,7 @@ class OrderedKeyMaker:
         return found
 
     def _encode_compound_key(self, values: Sequence[Any]) -> bytes:
-        parts, descending = [], self._descending
-        for field, value in enumerate(values):
-            parts.append(
-                ascending_field_key(value).translate(BYTE_INVERSION_TABLE)
-                if descending[field]
-                else ascending_field_key(value)
-            )
-        return b"".join(parts)
-
-    def _encode_single_key(self, value: Any, work: IndexingBudget) -> bytes:
-        key = field_key(value, descending=True) if self._descending[0] else ascending_field_key(value)
-        if len(key) > SHORT_KEY_BYTES:
-            work.charge_key(len(key), self.name)
-        return key
+        return b"".join(map(bytes.translate, map(ascending_field_key, values), self._inversions))
 
     def _charge_compound_key(self, key: bytes, exact: bytes, work: IndexingBudget) -> None:
         """Charge for a compound key. The fields may overlap, so their exact form can be longer than the document."""
@@ -418,6 +407,16 @@ class _ArrayExpansion:
         if position is None or position >= len(elements):
             return MISSING, len(path) + 1
         return elements[position], depth + 1
+
+
+def _descend_to_array_or_end(head: Any, path: _Path) -> Any:
+    """Return the value at a path, or the first array on the way. `head` is the value of the path's first field."""
+    value = head
+    for name in path[1:]:
+        if type(value) is not dict:
+            return value if type(value) is list else MISSING
+        value = value.get(name, MISSING)
+    return value
 
 
 def has_array_position(index: IndexDefinition) -> bool:

@@ -19,6 +19,8 @@ from raftdoc.document.path import MISSING, ValueOrMissing
 from raftdoc.document.tagged import (
     DECIMAL_DIGITS_MAX,
     DECIMAL_EXPONENT_MAX,
+    INT32_MAX,
+    INT32_MIN,
     UINT32_MAX,
     date_ms_of,
     double_value,
@@ -89,11 +91,13 @@ def parse_arithmetic(operator: str, argument: JsonValue, pointer: str) -> Update
         raise invalid_query_error(
             f"{operator} needs a number, not {format_for_message(argument)}", pointer, TYPE_MISMATCH
         )
-    is_sum = operator == "$inc"
-
-    has_long = is_long(argument)
+    is_sum, has_long = operator == "$inc", is_long(argument)
+    step = argument if is_sum and type(argument) is int and not has_long else 0
 
     def apply_arithmetic(value: ValueOrMissing, application: UpdateContext) -> ValueOrMissing:
+        if step and type(value) is int and INT32_MIN <= value <= INT32_MAX:
+            # The sum of two ints needs no conversion: a plain integer beyond 32 bits is a long.
+            return value + step
         if value is MISSING and is_sum:
             return argument
         number = 0 if value is MISSING else as_number(value)

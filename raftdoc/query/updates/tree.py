@@ -87,7 +87,7 @@ class ObjectNode:
     children: dict[str, Node] = field(default_factory=dict)
     positional: Node | None = None
     ordered: list[tuple[str, Node]] | None = None
-    """The sorted children, cached once the tree is complete."""
+    """The sorted children, cached once the tree is complete. Always None if the node has a `positional`."""
 
 
 @dataclass(slots=True)
@@ -211,17 +211,8 @@ def apply_node(node: Node, value: ValueOrMissing, path: Path, application: Updat
     if isinstance(value, list):
         return _apply_to_list(node, value, path, application)
     if value is MISSING or is_object(value):
-        return _apply_to_fields(node, value, path, application)
+        return apply_to_fields(node, value, path, application)
     return _skip_unreachable_paths(node, value, path, application)
-
-
-def _apply_child(
-    child: Node, value: ValueOrMissing, path: Path, name: str, application: UpdateContext
-) -> ValueOrMissing:
-    """Apply a child node to the value of one field or element. The path is extended only for inner nodes, which need
-    it.
-    """
-    return apply_node(child, value, path if isinstance(child, UpdateLeaf) else (*path, name), application)
 
 
 def _resolve_children(node: ObjectNode, path: Path, application: UpdateContext) -> list[tuple[str, Node]]:
@@ -266,12 +257,18 @@ def _replay_field_order_key(name: str) -> tuple[int, int, str]:
     return (0, int(name), name) if is_array_index(name) and len(name) < 10 else (1, 0, name)
 
 
-def _apply_to_fields(node: ObjectNode, value: ValueOrMissing, path: Path, application: UpdateContext) -> ValueOrMissing:
+def apply_to_fields(node: ObjectNode, value: ValueOrMissing, path: Path, application: UpdateContext) -> ValueOrMissing:
+    """Like `apply_node`, for a value that is an object or MISSING."""
     members: dict[str, JsonValue] = value if isinstance(value, dict) else {}
     changed: dict[str, JsonValue] | None = None
-    for name, child in _resolve_children(node, path, application):
+    for name, child in node.ordered or _resolve_children(node, path, application):
         old: ValueOrMissing = members.get(name, MISSING)
-        new = _apply_child(child, old, path, name, application)
+        if type(child) is not UpdateLeaf:
+            new = apply_node(child, old, (*path, name), application)
+        elif child.is_active(application):
+            new = application.actions[child.slot](old, application)
+        else:
+            continue
         if new is old:
             continue
         if changed is None:
@@ -292,7 +289,7 @@ def _apply_to_list(node: ObjectNode, value: list[JsonValue], path: Path, applica
         _check_no_rename(child, application)
         array, index = value if changed is None else changed, int(name)
         old: ValueOrMissing = array[index] if index < len(array) else MISSING
-        new = _apply_child(child, old, path, name, application)
+        new = apply_node(child, old, (*path, name), application)
         if old is not MISSING:
             new = _missing_to_null(new)
         if new is old:
@@ -346,7 +343,7 @@ def _apply_to_each(meant: _ElementUpdateSelector, array: list[JsonValue]) -> lis
         child = meant.select_node(element)
         if child is None:
             continue
-        new = _missing_to_null(_apply_child(child, element, meant.path, str(index), application))
+        new = _missing_to_null(apply_node(child, element, (*meant.path, str(index)), application))
         if new is not element:
             # This size already includes any changes to arrays nested within the element.
             bytes_made += len(encode_value(new))

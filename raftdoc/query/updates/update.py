@@ -11,7 +11,6 @@ UpdateRefused.
 
 from __future__ import annotations
 
-from collections.abc import Set
 from functools import lru_cache
 from typing import Any, Final
 
@@ -62,7 +61,7 @@ from raftdoc.query.updates.shapes import Operand, prepare_shape
 from raftdoc.query.updates.tree import (
     DOLLAR_PREFIXED_FIELD_CODE,
     ObjectNode,
-    apply_node,
+    apply_to_fields,
 )
 from raftdoc.query.values.collation import Collation, contains_string
 
@@ -92,6 +91,7 @@ class Update:
         "paths",
         "reads_time",
         "uses_position",
+        "written_fields",
     )
 
     def __init__(
@@ -119,12 +119,10 @@ class Update:
         """Whether it may read the context's time. A portable update has no expressions, and so no `$$NOW`."""
         self.uses_position = uses_position
         """Whether a path has `$`. Then the filter is needed to apply the update."""
-
-    @property
-    def written_fields(self) -> Set[str] | None:
+        self.written_fields = (
+            frozenset(content.children) if isinstance(content, ObjectNode) and content.positional is None else None
+        )
         """The top-level fields that the update may change, or None if it may change any."""
-        content = self._content
-        return content.children.keys() if isinstance(content, ObjectNode) and content.positional is None else None
 
     def split_document(self, body: bytes, guard: Filter | None) -> SplitDocument | None:
         """Set aside the bulky fields of a stored document that neither this update nor its guard uses, if any."""
@@ -152,9 +150,7 @@ class Update:
             TooLarge: the elements alone exceed bytes_max.
         """
         content = self._content
-        if isinstance(content, dict):
-            changed = _apply_replacement(document, content)
-        elif isinstance(content, ObjectNode):
+        if isinstance(content, ObjectNode):
             bound, filter = self._operands, None if is_insert else filter
             assert bound is not None
             application = UpdateContext(
@@ -168,9 +164,13 @@ class Update:
                 bound.weights,
                 bound.filters,
             )
-            result = apply_node(content, document, (), application)
+            result = apply_to_fields(content, document, (), application)
             assert isinstance(result, dict), type(result)
+            if "_id" not in content.children and content.positional is None and next(iter(document), "") == "_id":
+                return result
             changed = result
+        elif isinstance(content, dict):
+            changed = _apply_replacement(document, content)
         else:
             made = run_update_pipeline(content, document, context)
             # Check the depth: expressions can build values nested too deeply to be serialized.

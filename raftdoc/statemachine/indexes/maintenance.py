@@ -15,8 +15,10 @@ already.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, Final
+
+import orjson
 
 from raftdoc.access.staging import RESTORING_SUFFIX
 from raftdoc.document import decode_key
@@ -46,7 +48,7 @@ from raftdoc.statemachine.effort import (
 )
 from raftdoc.statemachine.indexes.growth import FAST_PATH_ELEMENTS_MIN, compute_added_entries, is_surely_within_limits
 from raftdoc.statemachine.indexes.holders import find_key_holder
-from raftdoc.statemachine.indexes.records import CollectionIndex, parse_entry
+from raftdoc.statemachine.indexes.records import EXPONENT_MARKER, CollectionIndex, parse_entry
 from raftdoc.statemachine.indexes.room import charge_entries
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.refusal import CommandRejected
@@ -57,6 +59,7 @@ BODY_OFFSET: Final = DOCUMENT_HEADER.size
 NO_WORK: Final = IndexingBudget(None)
 """A placeholder for the work budget when there is no document."""
 NO_ENTRIES: Final[dict[bytes, bytes]] = {}
+NO_SCALAR_ENTRY: Final = b"", b""
 SKIPPED_DUPLICATES_MAX: Final = 64
 """The maximum number of duplicates that a unique index build may skip. Beyond this it fails immediately."""
 KEY_EXPANSION_MAX: Final = 5
@@ -98,6 +101,8 @@ def update_indexes(
         CommandRejected: another document has the key in a unique index, or an index cannot index the document.
     """
     staged = target.staged
+    if target.ledger is None and _try_update_scalar_entries(staged, collection, id_key, old, new):
+        return
     indexes = _find_covering_indexes(target, collection, id_key, old, new, is_decided=is_decided)
     ahead = [] if target.ledger is None else _deltas_ahead_of_builds(target, collection, id_key, old, new)
     if not indexes:
@@ -157,6 +162,42 @@ def update_indexes(
         target.fail_index(collection, *failures[0])
         # Skip the indexes that have just failed as members of the same cohort.
         failures = [each for each in failures if each[0].definition.state != "failed"]
+
+
+def _try_update_scalar_entries(
+    staged: StagedWrites, collection: Collection, id_key: bytes, old: bytes | None, new: bytes | None
+) -> bool:
+    """Fast path of `update_indexes`, for a write that replaces at most one short entry in each index.
+
+    No limit can apply to such a write. Return False and change nothing if the general path has to decide.
+    """
+    summary, byte_count = collection.index_summary, len(old or b"") + len(new or b"")
+    is_supported = summary.are_all_plain and staged.progress.feature_level >= Feature.LARGE_INDEX_KEYS
+    if not is_supported or byte_count > 2 * WIDE_DOCUMENT_BYTES:
+        return False
+    if summary.has_arrays and not (old and new and can_skip_indexes(collection.indexes, [new])):
+        return False
+    staged.charge_effort(byte_count // PARSED_BYTES_PER_US + INDEX_ENTRY_EFFORT * len(collection.indexes))
+    before, after = old and orjson.loads(old[BODY_OFFSET:]), new and orjson.loads(new)
+    changed = find_changed_fields(summary.all_covered_fields, before, after) if before and after else None
+    replacements = []
+    for index in collection.indexes:
+        maker: Any = index.maker
+        if changed is not None and changed.isdisjoint(maker.source_fields):
+            continue
+        removed = maker.build_scalar_entry(before) if before else NO_SCALAR_ENTRY
+        made = maker.build_scalar_entry(after) if after else NO_SCALAR_ENTRY
+        if removed is None or made is None or index.built_to is not None or index.left_out:
+            return False
+        if len(made[0]) > SHORT_KEY_BYTES or (removed[1] and EXPONENT_MARKER in removed[1]):
+            return False
+        if index.definition.unique and made[0] and made[0] != removed[0] and staged.get(index.prefix + made[0]):
+            return False
+        if made != removed:
+            replacements.append((index, removed, made))
+    for index, removed, made in replacements:
+        staged.work_keys += index.replace_entry(staged.changes, id_key, removed, made)
+    return True
 
 
 def _deltas_ahead_of_builds(
@@ -245,7 +286,7 @@ def _find_affected_for_large(
     indexes = [
         each
         for each in indexes
-        if each.maker.source_fields is None or _any_field_differs(each.maker.source_fields, *documents)
+        if each.maker.source_fields is None or find_changed_fields(each.maker.source_fields, *documents)
     ]
     found = [(index, compute_added_entries(staged, index, id_key, *documents)) for index in indexes]
     return indexes, {index.prefix: _IndexDelta(index, NO_ENTRIES, added) for index, added in found if added is not None}
@@ -284,7 +325,7 @@ def _reject_if_rebuilding(
     if old is not None and definition.partial is None:
         target.staged.charge_effort((len(old) + len(new)) // PARSED_BYTES_PER_US)
         members = frozenset([path.partition(".")[0] for path, _ in definition.fields])
-        if not _any_field_differs(
+        if not find_changed_fields(
             members, decode_named_fields(old[BODY_OFFSET:], members), decode_named_fields(new, members)
         ):
             return
@@ -301,7 +342,7 @@ def _find_affected_indexes(
     concerned, with_arrays = [], []
     for index in indexes:
         members = index.maker.source_fields
-        if members is None or _any_field_differs(members, before, after):
+        if members is None or find_changed_fields(members, before, after):
             concerned.append(index)
         elif True in index.definition.multikey_paths:
             with_arrays.append(index)
@@ -312,12 +353,14 @@ def _find_affected_indexes(
     return concerned
 
 
-def _any_field_differs(members: frozenset[str], before: dict[str, Any], after: dict[str, Any]) -> bool:
-    for name in members:
+def find_changed_fields(names: Iterable[str], before: dict[str, Any], after: dict[str, Any]) -> set[str]:
+    """Return the top-level fields among `names` whose JSON differs between two versions of a document."""
+    changed = set()
+    for name in names:
         one, other = before.get(name, MISSING), after.get(name, MISSING)
         if one is not other and (one != other or (type(one) is not str and not is_same_json(one, other))):
-            return True
-    return False
+            changed.add(name)
+    return changed
 
 
 def _may_exceed_work_limit(indexes: list[CollectionIndex], document: bytes) -> bool:

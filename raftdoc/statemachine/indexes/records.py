@@ -163,6 +163,28 @@ class CollectionIndex:
         if self.entry_bytes is not None:
             self.entry_bytes += byte_count
 
+    def replace_entry(
+        self, changes: KeyChanges, id_key: bytes, removed: tuple[bytes, bytes], made: tuple[bytes, bytes]
+    ) -> int:
+        """Replace a document's only entry, and return the number of entries that were removed or added.
+
+        An entry is a value key and its `exact`. An empty value key stands for no entry.
+        """
+        digest, byte_count, count = self.digest, 0, 0
+        if removed[0]:
+            key, value = self.encode_entry(removed[0], id_key, removed[1])
+            changes[key] = None
+            digest, byte_count, count = digest - digest_of(key, value), -len(key) - len(value), -1
+        if made[0]:
+            key, value = self.encode_entry(made[0], id_key, made[1])
+            changes[key] = value
+            digest, byte_count, count = digest + digest_of(key, value), byte_count + len(key) + len(value), count + 1
+        self.digest = digest & DIGEST_MASK
+        self.entry_count += count
+        if self.entry_bytes is not None:
+            self.entry_bytes += byte_count
+        return 1 if count else 2
+
     def add_encoded_entries(self, changes: KeyChanges, entries: dict[bytes, bytes], digest: int) -> None:
         """Store entries that are in stored form, and add them and their `digest` to the totals."""
         changes.update(entries)

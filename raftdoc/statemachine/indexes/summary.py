@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.hashed import HASHED_KIND
-from raftdoc.query.indexes.ordered import ORDERED_KIND
+from raftdoc.query.indexes.ordered import ORDERED_KIND, has_array_position
 
 
 class IndexSummary:
-    __slots__ = ("covered_fields", "definitions", "positions", "rejecting_names", "unique_fields", "usable")
-
     def __init__(self, definitions: tuple[IndexDefinition, ...]) -> None:
         self.definitions = definitions
         self.positions = {index.id: position for position, index in enumerate(definitions)}
@@ -20,6 +18,9 @@ class IndexSummary:
         """The names of the indexes that reject duplicates."""
         self.unique_fields = [frozenset(dict(index.fields)) for index in definitions if index.unique]
         """The paths of each unique index."""
+        self.has_arrays = any(index.is_multikey for index in definitions)
+        self.are_all_plain = all(map(_is_plain, definitions))
+        """Whether `maintenance` may use its fast path."""
         self.covered_fields: list[frozenset[str]] | None = None
         """For each index, the top-level fields that it reads.
 
@@ -29,6 +30,13 @@ class IndexSummary:
             self.covered_fields = [
                 frozenset([path.partition(".")[0] for path, _ in index.fields]) for index in definitions
             ]
+        self.all_covered_fields = frozenset[str]().union(*self.covered_fields or ())
+
+
+def _is_plain(index: IndexDefinition) -> bool:
+    """Return whether an index is complete, and its entries depend only on the values of its fields."""
+    has_options = index.partial is not None or index.collation is not None or index.prepare_unique
+    return index.kind is ORDERED_KIND and index.state == "ready" and not has_options and not has_array_position(index)
 
 
 NO_INDEXES = IndexSummary(())

@@ -16,6 +16,7 @@ from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.documents import batches, update_steps
 from raftdoc.statemachine.documents.update_steps import STEPS_MAX, BulkMode, ChangeKind, WriteStep
 from raftdoc.statemachine.documents.updates import StepApplier
+from raftdoc.statemachine.indexes import maintenance
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.staging import StagedWrites
 from tests.statemachine.histories import MachineRunner, contents
@@ -24,6 +25,9 @@ from tests.support.long import scale_example_count
 
 OF_ANOTHER_KIND = update_steps.replace_step(id_key("absent"), body("absent", {}))
 """This step changes nothing, but it forces a bulk off the fast path, to be applied step by step."""
+
+_flat_values = st.sampled_from([1, 1.0, 1e16, True, None, "x", "y" * 3000, {"b": 1}, {"b": 1.0}, {"$numberLong": "1"}])
+flat_bodies = st.dictionaries(st.sampled_from("abn"), _flat_values)
 
 
 def create_index(**specification: Any) -> bytes:
@@ -178,6 +182,30 @@ def test_transaction_in_batches_stores_the_bytes_of_the_general_path(indexes, ol
             ]
 
     assert run_commands(1) == run_commands(STEPS_MAX)
+
+
+@settings(max_examples=scale_example_count(150), deadline=None)
+@given(
+    st.lists(specifications, min_size=1, max_size=3),
+    st.lists(st.tuples(st.sampled_from("xyz"), st.none() | bodies | flat_bodies | flat_bodies), max_size=12),
+)
+def test_fast_path_for_scalar_entries_stores_the_bytes_of_the_general_path(indexes, writes) -> None:
+    sent = [
+        commands.put("c", id_, body(id_, value))
+        if value is not None
+        else commands.write_many("c", [update_steps.delete_step(id_key(id_))], mode=BulkMode.UNORDERED)
+        for id_, value in writes
+    ]
+
+    def run_commands() -> list[object]:
+        runner = MachineRunner()
+        runner.run(commands.create_collection("c"), *[create_index(**specification) for specification in indexes])
+        return [(run_and_count_work(runner, command), contents(runner.engine)) for command in sent]
+
+    fast = run_commands()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(maintenance, "_try_update_scalar_entries", lambda *_: False)
+        assert fast == run_commands()
 
 
 def run_and_count_work(runner: MachineRunner, command: bytes) -> tuple[Outcome, list[tuple[int, ...]]]:
