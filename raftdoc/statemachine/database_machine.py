@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from itertools import islice
+from itertools import islice, starmap
 from typing import Any
 
 from raftdoc.document import JsonValue
@@ -368,6 +368,21 @@ class DatabaseMachine:
         found = self._state.collections.get(collection)
         return [None if found is None else find_index_key_holder(self._state.engine, found, *key) for key in keys]
 
+    def are_keys_free(
+        self, collection: str, id_keys: Iterable[bytes], keys: Iterable[tuple[str, bytes]], known: Iterable[str]
+    ) -> bool:
+        """Return whether a collection exists, and none of its documents has one of the ids or unique keys.
+
+        `keys` has (index name, value key) pairs for the unique indexes in `known`. If the collection has any other
+        unique index, the result is False.
+        """
+        found, engine = self._state.collections.get(collection), self._state.engine
+        if found is None or found.index_summary.rejecting_names.difference(known):
+            return False
+        if any(map(engine.get, map(found.prefix.__add__, id_keys))):
+            return False
+        return not any(starmap(partial(find_index_key_holder, engine, found), keys))
+
     def list_documents(
         self, collection: str, *, after: bytes | None = None, limit: int, bytes_max: int
     ) -> tuple[list[StoredDocument], bytes | None]:
@@ -494,8 +509,8 @@ class DatabaseMachine:
         state = self._state
         return count_bytes(state.collections.values()) if state.counted_bytes is None else state.counted_bytes
 
-    def constrained_fields(self, name: str, shard_key: str | None = None) -> list[frozenset[str]] | None:
-        """Return the top-level fields that each index of a collection covers.
+    def find_constraints(self, name: str, shard_key: str | None = None) -> IndexSummary | None:
+        """Return the indexes of a collection, whose `covered_fields` are known.
 
         Return None if other fields could also affect whether the collection accepts a document. That includes its shard
         key, unless the caller names it, and so vouches that it is unchanged.
@@ -505,7 +520,8 @@ class DatabaseMachine:
             return None
         if collection.shard_key not in (None, shard_key) or "." in (shard_key or ""):
             return None
-        return collection.index_summary.covered_fields
+        summary = collection.index_summary
+        return None if summary.covered_fields is None else summary
 
     def index_summary(self, name: str) -> IndexSummary:
         """Return the cached facts about a collection's index definitions, or NO_INDEXES if it does not exist."""

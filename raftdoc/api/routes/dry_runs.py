@@ -171,7 +171,8 @@ def _format_writes(collection: str, plan: UpdatePlan, effects: list[DocumentEffe
     """
     operators = _build_operator_fields(plan, effects[0], level) if effects else None
     writes = []
-    for id, _, before, after in effects:
+    for effect in effects:
+        id, before, after = effect.id, effect.before, effect.after
         named = {"_id": id_to_json_value(id)}
         if after is None:
             line: JsonObject = {"delete": named}

@@ -140,12 +140,12 @@ def compute_statements(
             if len(targets := [*islice(documents.iter_matches(plan, position), 2)]) > 1:
                 break
             computed.append((yield from _compute_statement(plan, [targets[0].body] if targets else [], held_count)))
-            for _, key, _, after, fields in computed[-1].writes:
-                if len(after or b"") > LARGE_DOCUMENT_BYTES:
+            for write in computed[-1].writes:
+                if len(write.after or b"") > LARGE_DOCUMENT_BYTES:
                     # The later statements would work on this document, which is too large for the event loop.
                     yield computed
                     return
-                documents.write(targets[0].key if targets else key, after, fields)
+                documents.write(targets[0].key if targets else write.key, write.after, write.fields)
             yield None
     yield computed
 
@@ -160,14 +160,14 @@ def _compute_statement(
     )
     writes = []
     for effect in effects:
-        id, key, before, after = effect
+        id, key, before, after = effect.id, effect.key, effect.before, effect.after
         if before is None and after is not None:
             item = BulkItem.for_insert(id, after)
         elif change is None:
             item = BulkItem(id, plan.build_effect_step(effect), None, len(after or b""))
         else:
             item = BulkItem(id, update_steps.update_step(key), change, _change_byte_count(change))
-        writes.append(BufferedWrite(item, key, before, after, plan.written_fields if before else None))
+        writes.append(BufferedWrite(item, key, before, after, plan.written_fields if before else None, effect.decoded))
         if not len(writes) % STEPS_MAX:
             yield None
     return BufferedStatement(result, writes)

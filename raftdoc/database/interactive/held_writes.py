@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import accumulate
 from operator import attrgetter
-from typing import Final, TypeVar
+from typing import Final
 
 from raftdoc.database.chunk_access import READ_AND_WRITE
 from raftdoc.database.interactive.aborts import WriteConflict
@@ -25,7 +25,7 @@ from raftdoc.database.interactive.write_checks import RejectedWrite, WriteChecks
 from raftdoc.database.interactive.write_conflicts import check_conflicts
 from raftdoc.database.interactive.write_set import BufferedWrite, WriteSet
 from raftdoc.database.statements.items import BulkItem
-from raftdoc.database.statements.plan import UpdatePlan, UpdateSpec
+from raftdoc.database.statements.plan import UpdatePlan, UpdateSpec, is_slow_to_parse
 from raftdoc.database.statements.results import FilterUpdateResult
 from raftdoc.database.store import DocumentStore
 from raftdoc.database.updates.updates import restrict_spec_to_rights
@@ -35,7 +35,7 @@ from raftdoc.limits import LIST_BYTES_MAX, LIST_LIMIT_MAX, MIB
 from raftdoc.node.parser import InputParser
 from raftdoc.node.tenants import yield_to_others
 from raftdoc.query.context import QueryBudget
-from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES, has_too_many_parts
+from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.prepared import PreparedRead
@@ -43,10 +43,6 @@ from raftdoc.query.reads.requests import ReadRequest
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.transactions.transaction_limits import LARGE_LIMITS
 
-T = TypeVar("T")
-
-INLINE_PARSE_VALUES_MAX: Final = 256
-"""A statement with more fields and array elements than this is parsed in a thread."""
 BATCH_STATEMENTS_MAX: Final = 32
 """How many statements of a bulk share one search. Each tests all documents that the search has found."""
 BATCH_BYTES_MAX: Final = 8 * LARGE_DOCUMENT_BYTES
@@ -128,9 +124,10 @@ class StatementBuffer:
             with suppress(AccessDenied, InvalidRequest):
                 for spec in offered[1:]:
                     specs.append(await self._restrict_to_rights(spec))
-        parse = partial(build_plans, specs, self._request.now_ms or database.wall_ms(), database.now_ns())
-        parts = [part for spec in specs for part in (spec.filter, spec.update, spec.array_filters, spec.projection)]
-        return await self._run_parser(parse, [*filter(None, parts)])
+        now_ms = self._request.now_ms or database.wall_ms()
+        if is_slow_to_parse(specs):
+            return await database.aside_if_large(0, build_plans, specs, now_ms, database.now_ns(), is_brief=False)
+        return build_plans(specs, now_ms, database.now_ns())
 
     async def _restrict_to_rights(self, wanted: UpdateSpec) -> UpdateSpec:
         names = self._transaction.database, self._collection
@@ -194,9 +191,6 @@ class StatementBuffer:
             transaction.unchecked = UncheckedAccesses()
         transaction.unchecked.statement_count += 1
 
-    def _run_parser(self, parse: Callable[[], T], asked: object) -> Awaitable[T]:
-        return self._database.aside_if_large(0, parse, is_brief=not has_too_many_parts(asked, INLINE_PARSE_VALUES_MAX))
-
     async def _build_read(self, plans: Sequence[UpdatePlan], limit: int, bytes_max: int) -> ReadRequest[FindQuery]:
         """Return the request for the first page of the documents that match any of the `plans`."""
         limit, bytes_max = min(limit, LIST_LIMIT_MAX), min(bytes_max, LIST_BYTES_MAX)
@@ -206,7 +200,9 @@ class StatementBuffer:
         elif (query := plans[0].to_find_query(limit, bytes_max)) is not None:
             return ReadRequest(query, kind="find", body=body)
         parse = partial(requests.parse_find, body, bytes_max=bytes_max, is_last_page=limit == 1)
-        return await self._run_parser(parse, body)
+        return await self._database.aside_if_large(
+            0, parse, is_brief=not is_slow_to_parse([plan.spec for plan in plans])
+        )
 
     async def _search(self, plans: Sequence[UpdatePlan]) -> FoundDocuments:
         """Return the targets of one statement, or all matches of several, as the transaction sees them.

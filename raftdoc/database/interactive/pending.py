@@ -22,7 +22,7 @@ from raftdoc.database.interactive.transaction import InteractiveTransaction
 from raftdoc.database.interactive.write_set import WriteSet, find_insert_positions
 from raftdoc.database.read_set import QueryReadSet, find_read_projection
 from raftdoc.database.statements.commits import TransactionRead, TransactionWrite
-from raftdoc.database.statements.plan import ID_PATH
+from raftdoc.database.statements.plan import find_fixed_id
 from raftdoc.database.store import DocumentStore
 from raftdoc.database.transactions.transactions import encode_transaction
 from raftdoc.document import DocumentId, JsonValue, can_be_id, id_key
@@ -116,9 +116,7 @@ class TransactionReader:
         """
         if not _is_decided_by_document(filter):
             return None
-        # Check the cheap `filter.fields` first, because `fixed_value` has to build the filter's syntax tree.
-        may_name_id = filter.fields is None or "_id" in filter.fields
-        if may_name_id and (named := filter.fixed_value(ID_PATH)) is not MISSING and can_be_id(named):
+        if (named := find_fixed_id(filter)) is not MISSING and can_be_id(named):
             return id_from_stored_value(named)
         if not takes_any:
             return None
@@ -141,7 +139,7 @@ class TransactionReader:
             is_match = await self._database.aside_if_large(len(text), filter.matches_json, text)
         if not is_match:
             # If a unique index has supplied the id, the transaction may see another document with that key.
-            named = MISSING if filter is None else filter.fixed_value(ID_PATH)
+            named = MISSING if filter is None else find_fixed_id(filter)
             if got.revision is None and named is not MISSING and can_be_id(named):
                 return []
             # The check of a query holds for as long as the document does not match, even if it changes.

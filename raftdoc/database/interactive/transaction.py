@@ -255,7 +255,8 @@ class InteractiveTransaction:
         """
         if self.is_over or self.is_sealed:
             raise no_such_transaction_error(self.key)
-        self.check_not_failed()
+        if self.failure:
+            self.check_not_failed()
 
     def check_capacity(self, writes: Sequence[BufferedWrite]) -> None:
         """Raise TooLarge if adding these writes would make the commit exceed the limits of a command."""
@@ -290,16 +291,20 @@ class InteractiveTransaction:
         """
         if self.is_over:
             raise no_such_transaction_error(self.key)
-        sent_bytes = sum([write.item.byte_count for write in writes])
-        byte_count = sum([len(write.before or b"") for write in writes if write.key not in written.documents])
-        byte_count += sum([len(write.after or b"") for write in writes if write.item.change is not None])
-        byte_count += sum(
-            [UNIQUE_VALUE_OVERHEAD_BYTES + len(value) for move in moves for values in move for value in values]
-        )
-        self.reserve_memory(sent_bytes + byte_count)
+        sent_bytes = kept_bytes = 0
+        for write, move in zip(writes, moves, strict=True):
+            sent_bytes += write.item.byte_count
+            if write.before and write.key not in written.documents:
+                kept_bytes += len(write.before)
+            if write.after and write.item.change is not None:
+                kept_bytes += len(write.after)
+            if values := (*move.taken, *move.given_up):
+                kept_bytes += UNIQUE_VALUE_OVERHEAD_BYTES * len(values) + sum(map(len, values))
+        self.reserve_memory(sent_bytes + kept_bytes)
         self.byte_count += sent_bytes
-        self.writes += [TransactionWrite(written.collection, write.item) for write in writes]
-        written.add(writes, moves)
+        for write, move in zip(writes, moves, strict=True):
+            self.writes.append(TransactionWrite(written.collection, write.item))
+            written.add(write, move)
 
     def record_read(
         self, collection: str, filter: JsonValue, read: Request, projection: ReadProjection | None = None

@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence, Set
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Final
 
+from raftdoc.database.statements.plan import DecodedVersions
 from raftdoc.document.pieces import decode_json
 from raftdoc.errors import DuplicateKey, NotIndexable
+from raftdoc.primitives.records import FrozenRecord
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.entries import KeyMaker
 from raftdoc.query.indexes.work import IndexingBudget
 from raftdoc.statemachine.indexes.maintenance import format_key
 
-Decoded: TypeAlias = dict[bytes, dict[str, Any]]
-"""A cache of the documents that the caller has already decoded, keyed by their JSON."""
 
-
-class UniqueValueDelta(NamedTuple):
+class UniqueValueDelta(FrozenRecord, frozen=True):
     """The unique values that a write takes and releases. Each value is prefixed with its index's name."""
 
     taken: Sequence[bytes] = ()
@@ -41,7 +40,8 @@ class UniqueIndexSet:
         Each index may come with a `KeyMaker`, which computes its keys and must be thread-safe. If not, one is created.
         """
         kept = [(index, maker) for index, maker in indexes if index.rejects_duplicates and index.state != "failed"]
-        self._makers = [(index.name.encode(), maker or index.create_key_maker()) for index, maker in kept]
+        # The leading zero byte distinguishes the values from id keys, which never begin with one.
+        self._makers = [(b"\0%b\0" % index.name.encode(), maker or index.create_key_maker()) for index, maker in kept]
         self.indexes = {index.name: index for index, _ in kept}
 
     def build_duplicate_error(self, value: bytes, text: bytes) -> DuplicateKey:
@@ -52,28 +52,39 @@ class UniqueIndexSet:
         key = format_key(index, maker, value_key, maker.build_entries(document).entries[value_key], document)
         return DuplicateKey(f"another document has this key of the unique index {name}", index=name, key=key)
 
-    def compute_delta(
-        self, before: bytes | None, after: bytes | None, changed: Set[str] | None = None, decoded: Decoded | None = None
-    ) -> UniqueValueDelta:
-        """`changed` includes the indexed top-level fields that differ, if these are known."""
-        makers = self._makers
-        if changed is not None:
-            makers = [each for each in makers if not changed.isdisjoint(each[1].source_fields or changed)]
-        if not makers:
+    def compute_delta(self, before: bytes | None, after: bytes | None) -> UniqueValueDelta:
+        """Return the values that a write moves, given the JSON of its document before and after."""
+        if not self._makers:
             return EMPTY_UNIQUE_DELTA
+        decoded = decode_json(before or b"{}"), decode_json(after or b"{}")
+        budgets = IndexingBudget(len(before or b"")), IndexingBudget(len(after or b""))
         try:
-            old, new = _extract_values(before, makers, decoded), _extract_values(after, makers, decoded)
+            return self.compute_decoded_delta(decoded, None, budgets)
         except NotIndexable:
             # The write's trial run reports this error.
             return EMPTY_UNIQUE_DELTA
+
+    def compute_decoded_delta(
+        self,
+        decoded: DecodedVersions,
+        changed: Set[str] | None,
+        budgets: tuple[IndexingBudget, IndexingBudget] | tuple[None, None] = (None, None),
+    ) -> UniqueValueDelta:
+        """Like `compute_delta`. An empty version stands for no document.
+
+        `changed` includes the indexed top-level fields that differ, if these are known.
+
+        Raises:
+            NotIndexable: an index rejects a version, or its budget is exhausted.
+        """
+        before, after = decoded
+        old: set[bytes] = set()
+        new: set[bytes] = set()
+        for prefix, maker in self._makers:
+            if changed is not None and changed.isdisjoint(maker.source_fields or changed):
+                continue
+            if before:
+                old.update(map(prefix.__add__, maker.build_entries(before, budgets[0]).entries))
+            if after:
+                new.update(map(prefix.__add__, maker.build_entries(after, budgets[1]).entries))
         return EMPTY_UNIQUE_DELTA if old == new else UniqueValueDelta(sorted(new - old), old - new)
-
-
-def _extract_values(
-    text: bytes | None, makers: Sequence[tuple[bytes, KeyMaker]], decoded: Decoded | None
-) -> set[bytes]:
-    if text is None:
-        return set()
-    document, work = (decoded and decoded.get(text)) or decode_json(text), IndexingBudget(len(text))
-    # The leading zero byte distinguishes these values from id keys, which never begin with one.
-    return {b"\0%b\0%b" % (name, key) for name, maker in makers for key in maker.build_entries(document, work).entries}

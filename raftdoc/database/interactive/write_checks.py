@@ -6,11 +6,11 @@ statement that causes it. So writes that may be rejected get a trial run on a pr
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence, Set
+from collections.abc import Mapping, Sequence, Set
 from contextlib import suppress
-from typing import Any, Final, NamedTuple
-
-from orjson import dumps
+from itertools import chain, filterfalse
+from operator import attrgetter
+from typing import Final, NamedTuple
 
 from raftdoc.database.interactive.aborts import (
     WriteConflict,
@@ -20,19 +20,21 @@ from raftdoc.database.interactive.aborts import (
 from raftdoc.database.interactive.pending import TransactionReader
 from raftdoc.database.interactive.snapshot_isolation import TransactionSnapshot
 from raftdoc.database.interactive.transaction import InteractiveTransaction
-from raftdoc.database.interactive.unique_values import EMPTY_UNIQUE_DELTA, Decoded, UniqueIndexSet, split_unique_value
+from raftdoc.database.interactive.unique_values import EMPTY_UNIQUE_DELTA, UniqueIndexSet, split_unique_value
 from raftdoc.database.interactive.write_conflicts import protect_documents, record_unheld, take_holds
 from raftdoc.database.interactive.write_set import BufferedWrite, WriteSet
 from raftdoc.database.reads.queries import rejected_write_position
 from raftdoc.database.statements.commits import TransactionWrite
+from raftdoc.database.statements.plan import DecodedVersions
 from raftdoc.database.store import DocumentStore
 from raftdoc.document import DocumentId, decode_id_key
-from raftdoc.document.path import MISSING, is_object
+from raftdoc.document.path import is_object
 from raftdoc.document.pieces import decode_json
 from raftdoc.document.shard_keys import read_shard_value
 from raftdoc.errors import DuplicateKey, NotFound, RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.node.parser import InputParser
+from raftdoc.node.replica import Replica
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.query.reads.answers import make_get_many_work
@@ -40,6 +42,7 @@ from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_get_many
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.requests import Request
+from raftdoc.statemachine.indexes.maintenance import find_changed_fields
 
 UNTRIED_WRITES_MAX: Final = 64
 """More writes than this always get a trial, which can leave the event loop while it looks up their keys."""
@@ -47,6 +50,7 @@ UNTRIED_BYTES_MAX: Final = 8 * LARGE_DOCUMENT_BYTES
 """Writes above this total size always get a trial run. An inline check would block the event loop for over 1 ms."""
 UNHELD_MAX: Final = 500
 """From a command's second statement on, written documents are not locked until this many have accumulated."""
+_TAKEN_OF: Final = attrgetter("taken")
 
 
 class RejectedWrite(NamedTuple):
@@ -82,7 +86,8 @@ class WriteChecks:
         self._transaction, self._request, self._written = transaction, request, written
         self._name, self._collection = transaction.database, written.collection
         self._is_sharded = transaction.record is not None and bool(transaction.record.parts)
-        self._decoded: Decoded = {}
+        self._replica: Replica | None = None
+        """The local replica whose indexes `_find_plain_changes` has used."""
         self.writes = writes
         self.moves = [EMPTY_UNIQUE_DELTA] * len(writes)
         """For each write, the values that it adds to unique indexes and removes from them."""
@@ -96,11 +101,14 @@ class WriteChecks:
             TransactionAborted: a write conflicts with another client's write.
         """
         transaction, written = self._transaction, self._written
-        changed = self._find_changed_keys()
-        if changed is None or changed:
-            written.unique = written.unique or await self._fetch_unique_indexes(self._find_shard_for_indexes())
-            await self._compute_moves(written.unique, changed)
-        values = [value for move in self.moves for value in move.taken]
+        changes = self._find_plain_changes()
+        if changes is None or changes:
+            unique = written.unique = written.unique or await self._fetch_unique_indexes(self._find_shard_for_indexes())
+            if changes is None:
+                await self._compute_moves(unique)
+            for position, decoded, changed in changes or ():
+                self.moves[position] = unique.compute_decoded_delta(decoded, changed)
+        values = [*chain.from_iterable(map(_TAKEN_OF, self.moves))]
         if (unchecked := transaction.unchecked) is not None:
             spanning = self._list_spanning_indexes() if values and self._is_sharded else ()
             count = record_unheld(self._database, transaction, self._collection, self.writes, self.moves, spanning)
@@ -108,14 +116,20 @@ class WriteChecks:
                 # Lock the documents before the trial run of the writes, so that the trial sees the changes of any
                 # writer that we had to wait for.
                 await take_holds(self._database, transaction, self._request)
-        if transaction.snapshot and not transaction.is_over:
-            first = [write for write in self.writes if write.key not in written.documents]
-            await protect_documents(self._database, transaction, self._request, self._collection, first)
-        are_free = changed is not None and await self._takes_only_free_keys(values)
+        stored: list[BufferedWrite] = []
+        inserted: dict[bytes, bytes] = {}
+        for write in self.writes:
+            if write.before is None:
+                inserted[write.key] = write.after or b""
+            elif write.key not in written.documents:
+                stored.append(write)
+        if stored and transaction.snapshot and not transaction.is_over:
+            await protect_documents(self._database, transaction, self._request, self._collection, stored)
+        are_free = changes is not None and (not (inserted or values) or await self._are_keys_free(inserted, values))
         rejected = None if are_free else await self._find_rejected_write()
         if rejected is not None:
             self.writes, self.moves = self.writes[: rejected.position], self.moves[: rejected.position]
-        if transaction.snapshot is not None:
+        if inserted and transaction.snapshot is not None:
             await self._check_new_ids(transaction.snapshot, are_free=are_free)
         return rejected
 
@@ -135,44 +149,50 @@ class WriteChecks:
                 if await snapshot.has_any(self._request, self._collection, shard, ids):
                     raise self._taken_key_error()
 
-    def _find_changed_keys(self) -> set[str] | None:
-        """Return the indexed fields that the writes change, if they can only fail as duplicates. Otherwise return None.
+    def _find_plain_changes(self) -> list[tuple[int, DecodedVersions, Set[str]]] | None:
+        """List the writes that change indexed fields, if all writes can only fail as duplicates. Otherwise return None.
 
-        That holds for small documents, if no schema or grant applies, and all new index keys consist of scalars.
+        That holds for small documents, if no schema or grant applies, and all new index keys consist of scalars. Each
+        item has a write's position, its decoded versions, and the indexed fields that it changes.
         """
-        writes, caller = self.writes, self._request.caller
+        writes, caller, written = self.writes, self._request.caller, self._written
         if len(writes) > UNTRIED_WRITES_MAX or (caller and caller.rights.has_filters):
-            return None
-        sizes = [write.byte_count for write in writes]
-        if max(sizes) > LARGE_DOCUMENT_BYTES or sum(sizes) > UNTRIED_BYTES_MAX:
             return None
         shard = self._find_shard_for_indexes() if self._is_sharded else None
         if (found := self._database.precommit_checks.find_constraints(self._name, self._collection, shard)) is None:
             return None
-        replica, indexes = found
+        replica, summary, shard_key = found
         # Nothing has read the shard of a new document, so a follower may not know the newest index.
         if shard is not None and not all(each.before for each in writes) and not replica.is_leader:
             return None
-        shard_key = shard and self._database.shard_key_of(self._name, self._collection)
-        self._transaction.record_reached(((replica.group, replica.machine.applied_index),))
-        names, all_changed = set[str]().union(*indexes), set[str]()
-        for _, _, before, after, fields in writes:
-            if len(after or b"") > self._pending.bytes_max:
+        # The shard key counts as an index, because its value can also get a write rejected.
+        indexes, names = summary.covered_fields or [], summary.all_covered_fields
+        if shard_key is not None:
+            indexes, names = [*indexes, frozenset([shard_key])], names | {shard_key}
+        changes, bytes_left = [], UNTRIED_BYTES_MAX
+        for position, write in enumerate(writes):
+            before, after = write.before or b"", write.after or b""
+            bytes_left -= (byte_count := len(before) + len(after))
+            if byte_count > LARGE_DOCUMENT_BYTES or bytes_left < 0 or len(after) > self._pending.bytes_max:
                 return None
-            if not (changed := names if fields is None else names.intersection(fields)):
+            changed: Set[str] = names if write.fields is None else names.intersection(write.fields)
+            if not changed:
                 continue
-            new = self._decoded.setdefault(after, decode_json(after)) if after else {}
-            if before and after:
-                changed = _find_changed_fields(self._decoded.setdefault(before, decode_json(before)), new, changed)
-            values = [new.get(name) for index in indexes if not changed.isdisjoint(index) for name in index]
-            if list in map(type, values) or any(map(is_object, values)) or (before and after and shard_key in changed):
+            decoded = write.decoded or (decode_json(before or b"{}"), decode_json(after or b"{}"))
+            if before and after and shard_key in (changed := find_changed_fields(changed, *decoded)):
                 return None
-            all_changed |= changed
-        if all_changed and self._written.unique is None and replica.is_leader:
+            values = [*map(decoded[1].get, chain.from_iterable(filterfalse(changed.isdisjoint, indexes)))]
+            if list in (kinds := {*map(type, values)}) or (dict in kinds and any(map(is_object, values))):
+                return None
+            if changed:
+                changes.append((position, decoded, changed))
+        self._replica = replica
+        self._transaction.record_reached(((replica.group, replica.machine.applied_index),))
+        if changes and written.unique is None and replica.is_leader:
             # The leader can use its local index definitions without a read barrier. A deposed leader might not know a
             # new unique index, but the commit would still reject a duplicate in that index.
-            self._written.unique = UniqueIndexSet(database_machine(replica).key_makers(self._collection))
-        return all_changed
+            written.unique = UniqueIndexSet(database_machine(replica).key_makers(self._collection))
+        return changes
 
     def _find_shard(self, write: BufferedWrite) -> GroupId | None:
         return self._database.find_shard(self._name, self._collection, write.key, write.before or write.after)
@@ -190,39 +210,32 @@ class WriteChecks:
             (index, None) for index in await fetch_indexes(self._database, step, self._name, self._collection, shard)
         )
 
-    async def _compute_moves(self, unique: UniqueIndexSet, changed: Set[str] | None) -> None:
+    async def _compute_moves(self, unique: UniqueIndexSet) -> None:
         def compute() -> None:
-            self.moves = [unique.compute_delta(each.before, each.after, changed, self._decoded) for each in self.writes]
-            if (
-                changed is None
-                and unique.indexes
-                and (path := self._database.shard_key_of(self._name, self._collection))
-            ):
+            self.moves = [unique.compute_delta(each.before, each.after) for each in self.writes]
+            if unique.indexes and (path := self._database.shard_key_of(self._name, self._collection)):
                 versions = [(each.before, each.after) for each in self.writes if each.before and each.after]
                 self._written.has_moves |= any(
                     read_shard_value(old, path) != read_shard_value(new, path) for old, new in versions
                 )
 
-        if changed is not None:
-            compute()
-        else:
-            byte_count = sum([write.byte_count for write in self.writes]) * len(unique.indexes)
-            await self._parser.run(compute, byte_count, self._request.deadline_ns)
+        byte_count = sum([write.byte_count for write in self.writes]) * len(unique.indexes)
+        await self._parser.run(compute, byte_count, self._request.deadline_ns)
 
-    async def _takes_only_free_keys(self, values: Sequence[bytes]) -> bool:
+    async def _are_keys_free(self, inserted: Mapping[bytes, bytes], values: Sequence[bytes]) -> bool:
         """Return whether the new ids and new unique values are known to be unused. If not, a trial decides."""
-        written, checks = self._written, self._database.precommit_checks
-        inserted = {write.key: write.after for write in self.writes if write.before is None and write.after}
-        if not inserted and not values:
-            return True
+        written, replica = self._written, self._replica
         if len(set(values)) < len(values) or written.has_used_any(inserted, values):
             return False
-        shard, keys = None, [*map(split_unique_value, values)]
-        if self._is_sharded:
-            shard, *others = {*map(self._find_shard, self.writes)}
-            if others or not self._list_spanning_indexes().isdisjoint(dict(keys)):
+        keys, known = [*map(split_unique_value, values)], written.unique.indexes if written.unique else ()
+        if not self._is_sharded:
+            if replica is None or not replica.is_leader or not (machine := database_machine(replica)).is_plain:
                 return False
-        known = written.unique.indexes if written.unique else ()
+            return machine.are_keys_free(self._collection, inserted, keys, known)
+        shard, *others = {*map(self._find_shard, self.writes)}
+        if shard is None or others or not self._list_spanning_indexes().isdisjoint(dict(keys)):
+            return False
+        checks = self._database.precommit_checks
         return await checks.are_keys_free(self._request, self._name, self._collection, shard, inserted, keys, known)
 
     def _list_spanning_indexes(self) -> set[str]:
@@ -240,7 +253,7 @@ class WriteChecks:
             # value, so reload the indexes and retry.
             unique = await self._fetch_unique_indexes(self._find_shard(self.writes[rejected.position]))
             await self._database.aside_if_large(0, written.set_unique_indexes, unique, is_brief=False)
-            await self._compute_moves(unique, None)
+            await self._compute_moves(unique)
             rejected = await self._run_trial()
         if rejected is not None and snapshot and isinstance(rejected.error, DuplicateKey):
             then = await self._run_trial(snapshot if snapshot.at else None)
@@ -315,13 +328,3 @@ class WriteChecks:
     def _taken_key_error(self) -> WriteConflict:
         what = f"the same id or unique value in {self._collection}"
         return WriteConflict(f"another client has written {what} since the snapshot")
-
-
-def _find_changed_fields(before: dict[str, Any], after: dict[str, Any], names: Iterable[str]) -> set[str]:
-    changed = set()
-    for name in names:
-        old, new = before.get(name, MISSING), after.get(name, MISSING)
-        # Python's equality does not distinguish 1 from true.
-        if old != new or type(old) is not type(new) or (type(old) in (dict, list) and dumps(old) != dumps(new)):
-            changed.add(name)
-    return changed

@@ -143,47 +143,59 @@ async def protect_documents(
     Raises:
         WriteConflict: another client has changed or deleted one of the documents since the snapshot.
     """
-
-    async def check_write(write: BufferedWrite) -> None:
-        step, id, key = request.subrequest(), write.item.id, write.key
-        if is_keyed:
-            # The document's own shard key saves the lookup of its id. That shard reports `moved` if it is gone.
-            step = step._replace(shard=database.find_shard(transaction.database, collection, key, write.before))
-        try:
-            stored = await get_document_or_none(database, step, transaction.database, collection, id)
-        except (Moved, Resharded):
-            stored = None
-        except NotFound as error:
-            raise WriteConflict(error.detail) from None
-        compare(write, stored if transaction.is_read_from_own_database(step) else None, step.report.indexes)
-
-    def compare(write: BufferedWrite, stored: StoredDocument | None, read_at: Snapshot) -> None:
-        id, key = write.item.id, write.key
-        if stored is None or stored.body != write.before:
-            transaction.failed_checks = [TransactionCheck(collection, id, revision_check(key, 0))]
-            raise WriteConflict(f"another client has written the same document in {collection} since the snapshot")
-        transaction.record_revision(collection, id, key, stored.revision, read_at)
-        transaction.record_reached(read_at)
-
     snapshot = transaction.snapshot
     assert snapshot is not None, transaction.key
-    is_keyed = snapshot.is_sharded and database.shard_key_of(transaction.database, collection) is not None
-    changes = [write for write in writes if write.before is not None]
-    state = try_get_plain_state(snapshot.at, [collection]) if 0 < len(changes) <= CONCURRENT_READS_MAX else None
+    state = try_get_plain_state(snapshot.at, (collection,)) if len(writes) <= CONCURRENT_READS_MAX else None
     if state is not None:
         is_named = database.primary_shard_of(transaction.database) == state.replica.group
         if not (is_named and state.replica.can_serve_lease_read(database.now_ns())):
             # This read brings the local replica up to date. If it does not, the commit finds the conflict.
-            await check_write(changes.pop())
-            state = try_get_plain_state(snapshot.at, [collection])
+            await _read_and_protect(database, transaction, request, collection, writes[-1])
+            state, writes = try_get_plain_state(snapshot.at, (collection,)), writes[:-1]
     if state is not None:
         machine = database_machine(state.replica)
         read_at = ((state.replica.group, machine.applied_index),)
-        for write in changes:
-            compare(write, machine.get(collection, write.key), read_at)
+        for write in writes:
+            _protect(transaction, collection, write, machine.get(collection, write.key), read_at)
         return
-    for start in range(0, len(changes), CONCURRENT_READS_MAX):
-        await fan_out(map(check_write, changes[start : start + CONCURRENT_READS_MAX]))
+    protect = partial(_read_and_protect, database, transaction, request, collection)
+    for start in range(0, len(writes), CONCURRENT_READS_MAX):
+        await fan_out(map(protect, writes[start : start + CONCURRENT_READS_MAX]))
+
+
+async def _read_and_protect(
+    database: DocumentStore,
+    transaction: InteractiveTransaction,
+    request: Request,
+    collection: str,
+    write: BufferedWrite,
+) -> None:
+    step, name = request.subrequest(), transaction.database
+    if not transaction.has_unsharded_snapshot and database.shard_key_of(name, collection) is not None:
+        # The document's own shard key saves the lookup of its id. That shard reports `moved` if it is gone.
+        step = step._replace(shard=database.find_shard(name, collection, write.key, write.before))
+    try:
+        stored = await get_document_or_none(database, step, name, collection, write.item.id)
+    except (Moved, Resharded):
+        stored = None
+    except NotFound as error:
+        raise WriteConflict(error.detail) from None
+    stored = stored if transaction.is_read_from_own_database(step) else None
+    _protect(transaction, collection, write, stored, step.report.indexes)
+
+
+def _protect(
+    transaction: InteractiveTransaction,
+    collection: str,
+    write: BufferedWrite,
+    stored: StoredDocument | None,
+    read_at: Snapshot,
+) -> None:
+    if stored is None or stored.body != write.before:
+        transaction.failed_checks = [TransactionCheck(collection, write.item.id, revision_check(write.key, 0))]
+        raise WriteConflict(f"another client has written the same document in {collection} since the snapshot")
+    transaction.record_revision(collection, write.item.id, write.key, stored.revision, read_at)
+    transaction.record_reached(read_at)
 
 
 async def check_conflicts(database: DocumentStore, transaction: InteractiveTransaction, request: Request) -> None:

@@ -12,14 +12,16 @@ from __future__ import annotations
 
 from collections.abc import Collection, Generator, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from itertools import filterfalse
+from typing import Final
 
 from raftdoc.database.interactive.unique_values import UniqueIndexSet, UniqueValueDelta
 from raftdoc.database.statements.commits import TransactionWrite
 from raftdoc.database.statements.items import BulkItem
+from raftdoc.database.statements.plan import DecodedVersions
 from raftdoc.document import DocumentId
 from raftdoc.document.pieces import decode_json
-from raftdoc.primitives.records import Record
+from raftdoc.primitives.records import FrozenRecord, Record
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
 from raftdoc.read_sets.equalities import keys_at_path
 from raftdoc.statemachine.documents import update_steps
@@ -35,7 +37,7 @@ A document with more values at the path is not indexed, and is a candidate for e
 """
 
 
-class BufferedWrite(NamedTuple):
+class BufferedWrite(FrozenRecord, frozen=True):
     """A buffered write, with the JSON of its document before and after the write."""
 
     item: BulkItem
@@ -44,6 +46,7 @@ class BufferedWrite(NamedTuple):
     after: bytes | None
     fields: Set[str] | None = None
     """The top-level fields in which the two may differ, or None if any may."""
+    decoded: DecodedVersions | None = None
 
     @classmethod
     def for_insert(cls, item: BulkItem) -> BufferedWrite:
@@ -105,25 +108,27 @@ class WriteSet:
         self._givers: dict[bytes, bytes] = {}
         """Maps each released unique value to the document that has it in storage."""
 
-    def add(self, writes: Sequence[BufferedWrite], moves: Sequence[UniqueValueDelta]) -> None:
-        for (item, key, before, after, fields), move in zip(writes, moves, strict=True):
-            self._write_count += 1
-            document = self.documents.get(key)
-            if document is None:
-                document = self.documents[key] = BufferedDocument(item.id, before, after, self._write_count)
-                self._add_version(key, before, None)
-            if before is None:
-                document.position, document.is_inserted = self._write_count, True
-            document.text = after
-            self._add_version(key, after, fields)
-            if self.changed_fields is None or fields is None or self.bytes_max > LARGE_DOCUMENT_BYTES:
-                self.changed_fields = None
-            else:
-                assert document.stored is not None, key
-                assert after is not None, key
-                self.changed_fields.update(fields)
-                self._updated[document.stored] = after
-            self._apply_unique_delta(key, document, move)
+    def add(self, write: BufferedWrite, move: UniqueValueDelta) -> None:
+        key, before, after, fields = write.key, write.before, write.after, write.fields
+        self._write_count += 1
+        if (document := self.documents.get(key)) is None:
+            document = self.documents[key] = BufferedDocument(write.item.id, before, after, self._write_count)
+            if before is not None:
+                self._versions.append((key, before, None))
+        if before is None:
+            document.position, document.is_inserted = self._write_count, True
+        document.text = after
+        if after is not None:
+            self._versions.append((key, after, fields))
+        self.bytes_max = max(self.bytes_max, len(before or b""), len(after or b""))
+        if self.changed_fields is None or fields is None or self.bytes_max > LARGE_DOCUMENT_BYTES:
+            self.changed_fields = None
+        else:
+            assert document.stored is not None, key
+            assert after is not None, key
+            self.changed_fields.update(fields)
+            self._updated[document.stored] = after
+        self._apply_unique_delta(key, document, move)
 
     def get_updated_versions(self, stored: Sequence[bytes]) -> list[bytes]:
         """Return stored documents as the transaction sees them. Requires `changed_fields`."""
@@ -218,16 +223,14 @@ class WriteSet:
             index.version_count += 1
             yield None
 
-    def _add_version(self, key: bytes, text: bytes | None, fields: Set[str] | None) -> None:
-        if text is not None:
-            self._versions.append((key, text, fields))
-            self.bytes_max = max(self.bytes_max, len(text))
-
     def _apply_unique_delta(self, key: bytes, document: BufferedDocument, move: UniqueValueDelta) -> None:
+        for value in move.given_up:
+            if value not in document.taken:
+                self._givers[value] = key
+        for value in move.taken:
+            self._takers[value] = key
         if move.taken or move.given_up:
-            self._givers.update({value: key for value in move.given_up if value not in document.taken})
-            self._takers.update(dict.fromkeys(move.taken, key))
-            document.taken = (*[value for value in document.taken if value not in move.given_up], *move.taken)
+            document.taken = (*filterfalse(move.given_up.__contains__, document.taken), *move.taken)
 
 
 def find_insert_positions(

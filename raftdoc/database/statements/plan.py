@@ -15,7 +15,8 @@ from __future__ import annotations
 
 from collections.abc import Generator, Sequence, Set
 from contextlib import suppress
-from typing import Any, NamedTuple
+from operator import attrgetter
+from typing import Any, TypeAlias
 
 import orjson
 from propcache.api import cached_property
@@ -50,7 +51,7 @@ from raftdoc.query.filters.normal import normalize_filter
 from raftdoc.query.filters.portable import extract_portable_conditions, is_portable
 from raftdoc.query.filters.shapes import prepare_filter
 from raftdoc.query.filters.text import TEXT_METADATA
-from raftdoc.query.plans.inline_cost import can_run_inline
+from raftdoc.query.plans.inline_cost import can_run_inline, has_too_many_parts
 from raftdoc.query.prepared_cache import CacheSlot
 from raftdoc.query.projections.projection import Projection, parse_projection
 from raftdoc.query.reader import DocumentReader
@@ -74,8 +75,14 @@ up to 128 changes.
 """
 CHANGE_BYTES_MAX = 1 * MIB
 """A larger update or replacement is computed here. Otherwise every replica would parse it while other writes wait."""
+INLINE_VALUES_MAX = 500
+"""The maximum number of values in a filter and an update that are parsed on the event loop. That takes about 3 ms."""
 ID_PATH = ("_id",)
 CURRENT_DATE = "$currentDate"
+
+
+DecodedVersions: TypeAlias = tuple[dict[str, Any], dict[str, Any]]
+"""A document before and after a write."""
 
 
 class UpdateSpec(FrozenRecord, kw_only=True, frozen=True):
@@ -135,6 +142,11 @@ class UpdateSpec(FrozenRecord, kw_only=True, frozen=True):
     """For a multi-document change: the documents to skip, because they were processed before a split."""
     stops_at_rejection: bool = False
     """For a multi-document change: whether the documents after one that rejects it stay unchanged, as in MongoDB."""
+    is_short: bool = False
+    """Whether the statement's command is known to be short enough to parse on the event loop.
+
+    This field is not sent to other nodes.
+    """
 
     @property
     def is_collated(self) -> bool:
@@ -195,12 +207,20 @@ class UpdateSpec(FrozenRecord, kw_only=True, frozen=True):
 
         `filter` includes the caller's grants.
         """
-        return self if filter is self.filter else self._replace(filter=filter, own_filter=self.filter)
+        return self if filter is self.filter else self._replace(filter=filter, own_filter=self.filter, is_short=False)
 
     @property
     def reveals_document(self) -> bool:
         """Whether the response or extra comparisons reveal more about a document than the filter does."""
         return self.answer is not ReturnDocument.NONE or self.array_filters is not None or self.is_collated
+
+
+def is_slow_to_parse(specs: Sequence[UpdateSpec]) -> bool:
+    """Return whether statements of one command have to be parsed in a thread."""
+    if all(map(attrgetter("is_short"), specs)):
+        return False
+    parts = [part for spec in specs for part in (spec.filter, spec.update, spec.array_filters, spec.projection) if part]
+    return has_too_many_parts(parts, INLINE_VALUES_MAX)
 
 
 class MatchedDocument:
@@ -232,7 +252,7 @@ class MatchedDocument:
         return check_id(orjson.loads(id_json(self.body)) if self._document is None else self._document["_id"])
 
 
-class DocumentEffect(NamedTuple):
+class DocumentEffect(FrozenRecord, frozen=True):
     """What a statement does to one document."""
 
     id: DocumentId
@@ -241,6 +261,8 @@ class DocumentEffect(NamedTuple):
     """The document before the statement, or None if an upsert creates it."""
     after: bytes | None
     """The document after the statement, or None if it is deleted. It may equal `before`."""
+    decoded: DecodedVersions | None = None
+    """Both versions, if an update of a single document has decoded them."""
 
 
 class UpdatePlan:
@@ -269,11 +291,14 @@ class UpdatePlan:
         if self.only_id_key is None:
             self._parse_selection(collation if spec.named is None else None)
         self._update: Update | None = None
-        self._change_size = 0
+        self.written_fields: Set[str] | None = None
+        """The top-level fields that the change may write, or None if it may write any."""
+        self.estimated_growth_bytes = 0
+        """The approximate number of bytes by which a document may grow: the size of the update."""
         if not spec.is_delete:
             text = encode_json(spec.update)
             self._update = _parse_update(spec, text, collation)
-            self._change_size = len(text)
+            self.written_fields, self.estimated_growth_bytes = self._update.written_fields, len(text)
             if spec.multi and self._update.is_replacement:
                 detail = (
                     "an update of many documents needs operators or a pipeline: a replacement can only be used for "
@@ -363,11 +388,6 @@ class UpdatePlan:
         return self._encode_changes(is_settled=True)
 
     @property
-    def estimated_growth_bytes(self) -> int:
-        """The approximate number of bytes by which a document may grow."""
-        return self._change_size
-
-    @property
     def uses_position(self) -> bool:
         """Whether the update has the positional `$`, and so needs the filter."""
         return self._update is not None and self._update.uses_position
@@ -412,14 +432,9 @@ class UpdatePlan:
             return False
         return self.sort is None or changed.isdisjoint([field.path[0] for field in self.sort.fields])
 
-    @property
-    def written_fields(self) -> Set[str] | None:
-        """The top-level fields that the change may write, or None if it may write any."""
-        return None if self._update is None else self._update.written_fields
-
     def _can_run_in_state_machine(self, *, is_any_size: bool) -> bool:
         update = self._update
-        if self._change_size > CHANGE_BYTES_MAX and not is_any_size:
+        if self.estimated_growth_bytes > CHANGE_BYTES_MAX and not is_any_size:
             return False
         if update is None or not update.is_portable:
             return update is None
@@ -581,7 +596,7 @@ class UpdatePlan:
             return None
         if self.must_project_before_write or self.spec.refusal is not None or self.spec.collation is not None:
             return None
-        key = key or self.only_id_key or _id_key_or_none(self.filter.fixed_value(ID_PATH))
+        key = key or self.only_id_key or _id_key_or_none(find_fixed_id(self.filter))
         if key is None or not (self.only_id_key or self.has_portable_filter):
             return None
         expected = self.spec.if_match
@@ -629,14 +644,17 @@ class UpdatePlan:
             # Add the new id after the update, because a pipeline may recognize a new document by its missing `_id`.
             made = {"_id": id_to_json_value(self.spec.new_id), **made}
             id = check_id(made["_id"])
-            return DocumentEffect(id, id_key(id), None, self._to_stored_form(made))
-        needs_only_id = self._update is None or self._update.is_replacement
+            return DocumentEffect(id, id_key(id), None, document_from_value(made, bytes_max=self.spec.bytes_max).normal)
+        update = self._update
+        needs_only_id = update is None or update.is_replacement
         document = {"_id": orjson.loads(id_json(before))} if needs_only_id else decode_json(before)
         id = id_from_stored_value(document["_id"])
-        if self._update is None:
+        if update is None:
             return DocumentEffect(id, id_key(id), before, None)
-        after = self._to_stored_form(self._apply_update(document, is_insert=False))
-        return DocumentEffect(id, id_key(id), before, with_id(after, id))
+        changed = self._apply_update(document, is_insert=False)
+        after = document_from_value(changed, bytes_max=self.spec.bytes_max).normal
+        decoded = None if needs_only_id or self.spec.multi else (document, changed)
+        return DocumentEffect(id, id_key(id), before, with_id(after, id), decoded)
 
     def build_effect_step(self, effect: DocumentEffect, expected: int | None = None) -> WriteStep:
         """Return the write step that stores `effect`, on condition that the document still has the `expected` revision.
@@ -644,7 +662,7 @@ class UpdatePlan:
         The step carries the whole new document, but change feeds still report an update as an update, not a
         replacement.
         """
-        _, key, before, after = effect
+        key, before, after = effect.key, effect.before, effect.after
         if after is None:
             return update_steps.delete_step(key, expected=expected)
         if before is None:
@@ -693,9 +711,6 @@ class UpdatePlan:
         document_from_value(base, bytes_max=self.spec.bytes_max)
         return base
 
-    def _to_stored_form(self, document: dict[str, JsonValue]) -> bytes:
-        return document_from_value(document, bytes_max=self.spec.bytes_max).normal
-
     def _apply_update(self, document: dict[str, JsonValue], *, is_insert: bool) -> dict[str, JsonValue]:
         assert self._update is not None
         bytes_max = json_bytes_max(self.spec.bytes_max)
@@ -732,12 +747,20 @@ def _parse_update(spec: UpdateSpec, text: bytes, collation: Collation | None) ->
 
 def _extract_only_id_key(spec: UpdateSpec) -> bytes | None:
     """Return the key of the id that a request names, if it selects its document by nothing else."""
-    is_plain = spec.sort is None and spec.projection is None and spec.collation is None and spec.own_filter is None
-    if not is_plain or not isinstance(spec.filter, dict) or len(spec.filter) != 1:
+    if not isinstance(spec.filter, dict) or len(spec.filter) != 1 or "_id" not in spec.filter:
+        return None
+    if not (spec.sort is None and spec.projection is None and spec.collation is None and spec.own_filter is None):
         return None
     id = extract_filter_id(spec.filter)
     # Null is left to the search, as in `_id_key_or_none`.
     return None if id is None or id is NULL_ID else id_key(id)
+
+
+def find_fixed_id(filter: Filter) -> ValueOrMissing:
+    """Return the value that `_id` must have in every match, or MISSING."""
+    # Check the cheap `fields` first, because `fixed_value` has to build the filter's syntax tree.
+    fields = filter.fields
+    return filter.fixed_value(ID_PATH) if fields is None or "_id" in fields else MISSING
 
 
 def _id_key_or_none(value: ValueOrMissing) -> bytes | None:

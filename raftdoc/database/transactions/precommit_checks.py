@@ -32,6 +32,7 @@ from raftdoc.routing.fan_out import fan_out
 from raftdoc.routing.pacing import ITEMS_PER_YIELD
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.indexes.summary import IndexSummary
 from raftdoc.statemachine.transactions.checks import CheckKind
 
 
@@ -83,35 +84,30 @@ class PrecommitChecks:
 
     def find_constraints(
         self, database: str, collection: str, shard: GroupId | None
-    ) -> tuple[Replica, list[frozenset[str]]] | None:
-        """Return the local replica of a database or shard, and the top-level fields of each index of the collection.
+    ) -> tuple[Replica, IndexSummary, str | None] | None:
+        """Return the local replica of a database or shard, and the collection's indexes and shard key.
 
-        The shard key is listed like an index, because changing it can also get a write rejected. Return None if there
-        is no local replica, or if other fields can affect whether a write is accepted, as with a schema.
+        Return None if there is no local replica, or if other fields can affect whether a write is accepted, as with a
+        schema.
         """
         replica = self._directory.group_replica(shard) if shard else self._directory.database_replica(database)
         if replica is None:
             return None
         shard_key = self._placements.shard_key(database, collection)
-        if (fields := database_machine(replica).constrained_fields(collection, shard_key)) is None:
-            return None
-        return replica, fields if shard_key is None else [*fields, frozenset([shard_key])]
+        summary = database_machine(replica).find_constraints(collection, shard_key)
+        return None if summary is None else (replica, summary, shard_key)
 
     async def are_keys_free(
         self,
         request: Request,
         database: str,
         collection: str,
-        shard: GroupId | None,
+        shard: GroupId,
         inserted: Mapping[bytes, bytes],
         keys: Sequence[tuple[str, bytes]],
         known: Iterable[str],
     ) -> bool:
-        """Return True if the ids of the `inserted` documents and the unique `keys` are certainly unused.
-
-        `inserted` maps id keys to documents. `keys` has (index name, value key) pairs for the unique indexes in
-        `known`. If the collection has any other unique index, the result is False.
-        """
+        """Like `DatabaseMachine.are_keys_free`, for documents of one shard. `inserted` maps id keys to documents."""
         distribution = self._placements.distribution(database, collection)
         shard_key = distribution.shard_key
         if (
@@ -120,23 +116,18 @@ class PrecommitChecks:
             and not await self._are_ids_unbound(request, database, collection, shard_key, inserted)
         ):
             return False
-        directory = self._directory
-        replica = directory.group_replica(shard) if shard else directory.database_replica(database)
+        replica = self._directory.group_replica(shard)
         if replica is None or not replica.is_leader:
             replica = None if shard_key is None else self.find_led_shard(database, collection, shard)
-        if replica is None:
-            return False
-        machine = database_machine(replica)
-        if not (machine.allows_query_fast_path(collection, distribution) if shard else machine.is_plain):
-            return False
-        if not machine.has_collection(collection) or machine.index_summary(collection).rejecting_names.difference(
-            known
+        if replica is None or not (machine := database_machine(replica)).allows_query_fast_path(
+            collection, distribution
         ):
             return False
-        if shard is not None and shard != replica.group:
-            return not keys or await self._are_keys_free_in(shard, request, database, collection, keys)
-        is_id_taken = shard_key is None and any(machine.get(collection, id_key) for id_key in inserted)
-        return not is_id_taken and not any(machine.find_key_holders(collection, keys))
+        if shard == replica.group:
+            return machine.are_keys_free(collection, inserted if shard_key is None else (), keys, known)
+        if not machine.are_keys_free(collection, (), (), known):
+            return False
+        return not keys or await self._are_keys_free_in(shard, request, database, collection, keys)
 
     async def _are_ids_unbound(
         self, request: Request, database: str, collection: str, shard_key: str, inserted: Mapping[bytes, bytes]

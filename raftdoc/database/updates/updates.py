@@ -16,7 +16,6 @@ from collections.abc import Awaitable
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
-from typing import Final
 
 from raftdoc.auth.permissions import add_row_filter_if_conditional, restrict_to_writable
 from raftdoc.cluster.services import NodeServices
@@ -24,7 +23,7 @@ from raftdoc.database.chunk_access import READ_AND_WRITE, limits_writes
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.reads.queries import QueryRunner
 from raftdoc.database.statements import batch as statement_batch
-from raftdoc.database.statements.plan import UpdatePlan, UpdateSpec
+from raftdoc.database.statements.plan import UpdatePlan, UpdateSpec, is_slow_to_parse
 from raftdoc.database.statements.results import FilterUpdateResult, build_single_result
 from raftdoc.database.updates.long_changes import DocumentModification, ExpensiveUpdates
 from raftdoc.database.updates.loop import LostRace, UpdateLoop
@@ -38,7 +37,6 @@ from raftdoc.database.waits.writers import Waits
 from raftdoc.database.writes.writes import CommandWriter
 from raftdoc.document import DocumentId, JsonValue, id_key
 from raftdoc.errors import Cancelled, DeadlineExceeded, NotFound, PreconditionFailed, RaftdocError, Unavailable
-from raftdoc.query.plans.inline_cost import has_too_many_parts as is_long_request
 from raftdoc.routing.requests import Request
 from raftdoc.routing.rpc.attempts import should_try_next_node
 from raftdoc.statemachine import commands
@@ -46,9 +44,6 @@ from raftdoc.statemachine.documents import update_steps
 from raftdoc.statemachine.documents.searches import SearchCheck
 from raftdoc.statemachine.documents.update_steps import BulkMode, ChangeKind, DocumentSelection, ReturnDocument
 from raftdoc.statemachine.outcome import Outcome
-
-INLINE_PARSE_VALUES_MAX: Final = 500
-"""The maximum number of values in a filter and an update that are parsed on the event loop. That takes about 3 ms."""
 
 
 class UpdateService:
@@ -183,7 +178,7 @@ class UpdateService:
             )
             spec = restrict_spec_to_rights(permitted, database, collection, spec)
         now_ms, seed = _time_and_seed(request, self._reads)
-        if _is_large_spec(spec):
+        if is_slow_to_parse((spec,)):
             return await self._queries.run_in_thread(UpdatePlan, spec, now_ms, seed)
         return UpdatePlan(spec, now_ms, seed)
 
@@ -212,7 +207,7 @@ class _StatementBatch:
             UpdatePlan(restrict_spec_to_rights(request, database, collection, each), now_ms, seed + number)
             for number, each in enumerate(spec.following, 1)
         )
-        is_long = any(map(_is_large_spec, [spec, *spec.following]))
+        is_long = any(is_slow_to_parse((each,)) for each in (spec, *spec.following))
         work = partial(statement_batch.evaluate_batch, chain([self.first], following), is_long=is_long)
         batch = await self.queries.run(
             request, database, collection, work, max_time_ms=None, takes_default=spec.uses_default_collation
@@ -256,10 +251,6 @@ class _StatementBatch:
 def _time_and_seed(request: Request, reads: DocumentReads) -> tuple[int, int]:
     """Return the current time and the random seed for a request's plan."""
     return request.now_ms or reads.wall_ms(), reads.now_ns()
-
-
-def _is_large_spec(spec: UpdateSpec) -> bool:
-    return is_long_request([spec.filter, spec.update, spec.array_filters, spec.projection], INLINE_PARSE_VALUES_MAX)
 
 
 def restrict_spec_to_rights(request: Request, database: str, collection: str, spec: UpdateSpec) -> UpdateSpec:

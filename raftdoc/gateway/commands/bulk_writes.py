@@ -126,7 +126,7 @@ class BulkWriteCommands:
             )
             return [error or FilterUpdateResult(modified=1) for error in errors]
         variables = command.evaluate_variables(now_ms)
-        want = partial(parse_delete_statement, variables, now_ms=now_ms)
+        want = partial(parse_delete_statement, command, variables, now_ms=now_ms)
         if first.kind == "update":
             want = partial(parse_update_statement, command, self._bytes_max, variables, now_ms=now_ms)
         return await self._statements.run(

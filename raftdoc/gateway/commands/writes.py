@@ -104,7 +104,7 @@ class WriteCommands:
 
     async def delete(self, command: MongoCommand) -> Body:
         now_ms = self._database.wall_ms()
-        want = partial(parse_delete_statement, command.evaluate_variables(now_ms), now_ms=now_ms)
+        want = partial(parse_delete_statement, command, command.evaluate_variables(now_ms), now_ms=now_ms)
         results = await self._run_statements(command, "deletes", want)
         count = sum(result.modified for result in results if isinstance(result, FilterUpdateResult))
         return await _build_write_response(command, {"n": count}, results)
@@ -160,6 +160,7 @@ class WriteCommands:
             is_refusal_final=True,
             bytes_max=self._bytes_max,
             collation=command.collation(),
+            is_short=command.size <= QUERY_PARSED_AT_ONCE_BYTES_MAX,
         )
         _check_upsert(wanted)
         command.request = command.request._replace(now_ms=now_ms if isinstance(wanted.update, list) else None)
@@ -179,13 +180,15 @@ def _check_upsert(wanted: UpdateSpec) -> None:
 
 def _substitute_variables(wanted: UpdateSpec, variables: LetVariables, now_ms: int) -> UpdateSpec:
     """Return the update spec with the command's variables substituted, and with one `$$NOW` for all statements."""
-    if variables is NO_VARIABLES and not isinstance(wanted.update, list) and not has_expr_operator(wanted.filter):
+    has_variables = variables is not NO_VARIABLES
+    if not has_variables and not isinstance(wanted.update, list) and not has_expr_operator(wanted.filter):
         return wanted
     variables = variables.with_now(now_ms)
     return wanted._replace(
         filter=variables.substitute_in_filter(wanted.filter),
         update=variables.substitute_in_pipeline(wanted.update),
         projection=variables.substitute_in_projection(wanted.projection),
+        is_short=wanted.is_short and not has_variables,
     )
 
 
@@ -215,6 +218,7 @@ def parse_update_statement(
         stops_at_rejection=is_multi,
         bytes_max=bytes_max,
         collation=parse_driver_collation(asked["collation"]) if "collation" in asked else None,
+        is_short=command.size <= QUERY_PARSED_AT_ONCE_BYTES_MAX,
     )
     _check_upsert(wanted)
     if isinstance(wanted.update, list):
@@ -225,7 +229,9 @@ def parse_update_statement(
     return _substitute_variables(wanted, variables.with_constants(asked.get("c")), now_ms)
 
 
-def parse_delete_statement(variables: LetVariables, asked: Body, _: int, *, now_ms: int) -> UpdateSpec:
+def parse_delete_statement(
+    command: MongoCommand, variables: LetVariables, asked: Body, _: int, *, now_ms: int
+) -> UpdateSpec:
     """Parse one statement of a `delete` command.
 
     Raises:
@@ -240,7 +246,13 @@ def parse_delete_statement(variables: LetVariables, asked: Body, _: int, *, now_
     sort = effective_sort(None, asked.get("hint")) if limit else None
     collation = parse_driver_collation(asked["collation"]) if "collation" in asked else None
     wanted = UpdateSpec(
-        filter=asked["q"], is_delete=True, multi=limit == 0, sort=sort, is_refusal_final=limit == 1, collation=collation
+        filter=asked["q"],
+        is_delete=True,
+        multi=limit == 0,
+        sort=sort,
+        is_refusal_final=limit == 1,
+        collation=collation,
+        is_short=command.size <= QUERY_PARSED_AT_ONCE_BYTES_MAX,
     )
     return _substitute_variables(wanted, variables, now_ms)
 
@@ -251,8 +263,9 @@ def check_statement_fields(parent: str, asked: Body, known: Collection[str], nee
     Raises:
         CommandRefused: the message names the field.
     """
-    check_known_fields(parent, asked, known)
-    check_required_fields(parent, asked, *needed)
+    if not all(map(known.__contains__, asked)) or None in map(asked.get, needed):
+        check_known_fields(parent, asked, known)
+        check_required_fields(parent, asked, *needed)
 
 
 async def _build_write_response(command: MongoCommand, totals: Body, results: Sequence[StatementResult | None]) -> Body:

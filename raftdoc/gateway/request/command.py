@@ -394,9 +394,11 @@ def preconvert_large_fields(body: Body) -> ConversionCache:
 
 def parse_flag(body: Body, name: str, default: bool = False) -> bool:
     value = body.get(name)
+    if type(value) is bool:
+        return value
     if value is None:
         return default
-    truth = value if isinstance(value, bool) else to_number(value)
+    truth = to_number(value)
     if truth is None:
         raise wrong_value_error(name, "true or false", value, TYPE_MISMATCH)
     return bool(truth)

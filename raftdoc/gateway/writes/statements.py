@@ -452,4 +452,4 @@ def repeat_error_for_each_write(
 
 def _exclude_from_filter(wanted: UpdateSpec, condition: JsonValue) -> UpdateSpec:
     # The condition is negated twice, so that an upsert copies none of its fields.
-    return wanted._replace(filter=add_condition(wanted.filter, {"$nor": [condition]}, "$nor"))
+    return wanted._replace(filter=add_condition(wanted.filter, {"$nor": [condition]}, "$nor"), is_short=False)

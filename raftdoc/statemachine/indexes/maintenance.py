@@ -100,9 +100,20 @@ def update_indexes(
     Raises:
         CommandRejected: another document has the key in a unique index, or an index cannot index the document.
     """
+    if target.ledger is not None or not _try_update_scalar_entries(target.staged, collection, id_key, old, new):
+        _update_entries(target, collection, id_key, old, new, is_decided=is_decided)
+
+
+def _update_entries(
+    target: DatabaseSlice,
+    collection: Collection,
+    id_key: bytes,
+    old: bytes | None,
+    new: bytes | None,
+    *,
+    is_decided: bool,
+) -> None:
     staged = target.staged
-    if target.ledger is None and _try_update_scalar_entries(staged, collection, id_key, old, new):
-        return
     indexes = _find_covering_indexes(target, collection, id_key, old, new, is_decided=is_decided)
     ahead = [] if target.ledger is None else _deltas_ahead_of_builds(target, collection, id_key, old, new)
     if not indexes:
@@ -167,7 +178,7 @@ def update_indexes(
 def _try_update_scalar_entries(
     staged: StagedWrites, collection: Collection, id_key: bytes, old: bytes | None, new: bytes | None
 ) -> bool:
-    """Fast path of `update_indexes`, for a write that replaces at most one short entry in each index.
+    """Fast path of `_update_entries`, for a write that replaces at most one short entry in each index.
 
     No limit can apply to such a write. Return False and change nothing if the general path has to decide.
     """
