@@ -15,6 +15,7 @@ from raftdoc.gateway.request.command import MongoCommand
 from raftdoc.limits import NS_PER_S
 from raftdoc.telemetry.tracing import child_span
 from raftdoc.transport.pause_detector import CLIENT_GONE_DETAIL
+from raftdoc.transport.tasks import ensure_task
 
 RELEASING_COMMANDS: Final = frozenset({"commitTransaction", "abortTransaction", "killCursors"})
 """These commands are not counted, because a delay would hold on to what they release."""
@@ -38,6 +39,7 @@ async def wait_for_admission(
     """
     try:
         with child_span(command.request.span, "rate_quota"):
+            await ensure_task()
             async with asyncio.timeout((command.request.deadline_ns - now_ns) / NS_PER_S):
                 for database in databases:
                     await traffic.wait_for_admission(database, command.request.caller)

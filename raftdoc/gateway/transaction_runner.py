@@ -42,6 +42,7 @@ from raftdoc.limits import LABEL_CHARACTERS_MAX, NS_PER_S
 from raftdoc.query.pipeline_specs import has_write_stage
 from raftdoc.routing.cancellation import CANCELLED_MESSAGE
 from raftdoc.routing.fast_path import maybe_await, start_eagerly
+from raftdoc.transport.tasks import ensure_task
 
 TRANSACTION_COMMANDS: Final = frozenset(
     {
@@ -112,7 +113,7 @@ class TransactionRunner:
         left_s = (command.request.deadline_ns - self._database.now_ns()) / NS_PER_S
         transaction.waiting_count += 1
         try:
-            await command.ensure_task()
+            await ensure_task()
             async with asyncio.timeout(left_s):
                 await transaction.command_lock.acquire()
         except TimeoutError:
@@ -126,13 +127,12 @@ class TransactionRunner:
             transaction.waiting_count -= 1
 
     def start_statement(self, command: MongoCommand, row: CommandSpec) -> CommandResult:
-        command.needs_task = True
         return start_eagerly(self._run_statement(command, row))
 
     async def _run_statement(self, command: MongoCommand, row: CommandSpec) -> Body:
         """Run a command in a transaction. Cancelling it aborts the transaction, unless the commit has started.
 
-        It starts without a task, so every wait has to follow `ensure_task`.
+        It gets a task only if it has to wait: see `routing.fast_path`.
 
         Raises:
             Cancelled: replaces the response, or a transient error that would make the driver retry the transaction.
@@ -158,7 +158,7 @@ class TransactionRunner:
                 transaction.command_lock.release()
         except RaftdocError as error:
             # Only the response of a task can redirect the driver.
-            await command.ensure_task()
+            await ensure_task()
             if is_transient(error) and command.request.is_cancelled:
                 raise Cancelled(CANCELLED_MESSAGE) from None
             raise
@@ -176,22 +176,21 @@ class TransactionRunner:
         try:
             caller = command.request.caller
             if (self._database_rates or (caller and caller.quota)) and not self._admission.try_admit(command):
-                await command.ensure_task()
                 await self._admission.wait_for_admission(command)
                 self._admission.check_rights(command, row)
                 transaction.check_open()
             await self._join_transaction(command, transaction)
+            if command.name == "getMore":
+                # A cursor must not suspend between the check that it is idle and the start of its batch.
+                await ensure_task()
             answer = self._admission.handle_when_admitted(command, row)
             if not isinstance(answer, dict):
-                await command.ensure_task()
                 answer = await answer
             if transaction.unchecked is not None:
-                await command.ensure_task()
                 await check_conflicts(self._database, transaction, command.request)
             # If the transaction ended in the meantime, the command may not have seen the transaction's writes.
             transaction.check_open()
         except RaftdocError as error:
-            await command.ensure_task()
             if command.request.is_cancelled:
                 self._transactions.fail(command, CANCELLED_MESSAGE)
             elif is_transient(error):
@@ -218,11 +217,9 @@ class TransactionRunner:
         database, collection = _namespace_of(command)
         transaction.check_database(database)
         if command.request.caller is not None and (binding := self._database.lookups.bind(command)):
-            await command.ensure_task()
             await binding
             transaction.check_open()
         if is_first:
-            await command.ensure_task()
             await self._begin_transaction(command, transaction, collection)
         transaction.check_same_rights(command)
         if "pipeline" in command.body and has_write_stage(command.body["pipeline"]):

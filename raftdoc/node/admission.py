@@ -44,6 +44,7 @@ from raftdoc.node.metrics import NodeMetrics
 from raftdoc.node.replica import Replica
 from raftdoc.node.tenants import CURRENT_TENANT, RECENT_WINDOW_NS, CpuLedger, Tenant
 from raftdoc.telemetry.tracing import Span, child_span
+from raftdoc.transport.tasks import ensure_task
 
 BUSY_LAG_NS_MIN: Final = 3 * NS_PER_MS
 """A tick that is this late shows a busy event loop. The timers of an idle one are late by up to a millisecond."""
@@ -300,6 +301,7 @@ class RequestAdmission:
 
     async def _reject_later(self, queue: RequestQueue, wait_ns_max: int) -> None:
         self._held.append(due := self._loop.create_future())
+        await ensure_task()
         with suppress(TimeoutError):
             async with asyncio.timeout(wait_ns_max / NS_PER_S):
                 await due

@@ -23,6 +23,7 @@ from raftdoc.node.tenants import (
     run_in_thread,
 )
 from raftdoc.primitives.shared_budget import SharedBudget
+from raftdoc.transport.tasks import ensure_task
 
 T = TypeVar("T")
 
@@ -90,6 +91,7 @@ class InputParser:
             raise OverBudget("too many large bodies wait to be parsed")
         self._waiting_bytes.take(tenant, byte_count)
         try:
+            await ensure_task()
             async with asyncio.timeout((deadline_ns - self._now_ns()) / NS_PER_S):
                 return await run_in_thread(tenant, self._select_lane(byte_count).executor, work)
         except TimeoutError:

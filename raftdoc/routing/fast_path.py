@@ -15,6 +15,7 @@ that both return the same.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from functools import partial
 from typing import Any, Generic, TypeAlias, TypeVar, TypeVarTuple, final
@@ -51,30 +52,44 @@ def map_result(result: MaybeAwaitable[T], finish: Callable[[*Ts, T], U], *argume
 
 
 @final
-class _SuspendedCoroutine(Generic[T]):
+class _SuspendedCoroutine(Generator[Any, None, T]):
     """A suspended coroutine. Awaiting it resumes it. If nobody does, garbage collection runs its `finally` blocks."""
 
-    __slots__ = ("_coroutine",)
+    __slots__ = ("_coroutine", "_future")
 
-    def __init__(self, coroutine: Coroutine[Any, None, T]) -> None:
-        self._coroutine = coroutine
+    def __init__(self, coroutine: Coroutine[Any, None, T], future: asyncio.Future[Any] | None) -> None:
+        """`future` is what the coroutine is waiting for, or None after `asyncio.sleep(0)`."""
+        self._coroutine, self._future = coroutine, future
+        if future is not None:
+            # A coroutine sets this flag when it yields a future, and the receiver has to reset it.
+            future._asyncio_future_blocking = False
 
     def __await__(self) -> Generator[Any, None, T]:
-        return self._coroutine.__await__()
+        return self._coroutine.__await__() if self._future is None else self
+
+    def send(self, value: None) -> Any:
+        """First yield the future to the task, as the coroutine would have done. Then delegate to the coroutine."""
+        future, self._future = self._future, None
+        if future is None:
+            return self._coroutine.send(value)
+        future._asyncio_future_blocking = True
+        return future
+
+    def throw(self, *error: Any) -> Any:
+        return self._coroutine.throw(*error)
 
 
 def start_eagerly(coroutine: Coroutine[Any, None, T]) -> MaybeAwaitable[T]:
-    """Run a coroutine to its end or to its first suspension, which must be `asyncio.sleep(0)`.
+    """Run a coroutine to its end or to its first suspension.
 
-    Until that suspension there is no current task, so the coroutine must not use timeouts or task groups.
+    Until that suspension there is no current task, so `ensure_task` has to precede every timeout and task group.
     """
     try:
-        awaited = coroutine.send(None)
+        future = coroutine.send(None)
     except StopIteration as end:
         result: T = end.value
         return result
-    assert awaited is None, awaited
-    return _SuspendedCoroutine(coroutine)
+    return _SuspendedCoroutine(coroutine, future)
 
 
 async def maybe_await(result: MaybeAwaitable[T]) -> T:

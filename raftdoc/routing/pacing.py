@@ -11,6 +11,7 @@ from typing import Final, TypeVar
 
 from raftdoc.limits import KIB, NS_PER_MS, NS_PER_S
 from raftdoc.node.tenants import yield_to_others
+from raftdoc.transport.tasks import ensure_task
 
 T = TypeVar("T")
 
@@ -83,6 +84,7 @@ class Throttle:
 async def wait_for_event(event: asyncio.Event, timeout_ns: int) -> bool:
     """Wait until an event is set or the timeout expires. Return whether it is set."""
     if not event.is_set():
+        await ensure_task()
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_ns / NS_PER_S):
                 await event.wait()

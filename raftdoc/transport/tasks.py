@@ -1,9 +1,18 @@
-"""Tasks that can run for as long as the transport."""
+"""Starts tasks: for work that can run as long as the transport, and for a request that has begun without a task."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
+
+
+async def ensure_task() -> None:
+    """Continue in a task, if the request has begun without one (`routing.fast_path`).
+
+    `asyncio.timeout` and `asyncio.TaskGroup` need a current task.
+    """
+    if asyncio.current_task() is None:
+        await asyncio.sleep(0)
 
 
 def spawn(work: Coroutine[object, object, None], name: str) -> asyncio.Task[None]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 from collections.abc import Iterator
 
 import pytest
@@ -21,6 +22,17 @@ CATCH_ALL_MODULES = [
 """Modules that may catch `Exception`: around a request, a peer RPC, a background task and the node's turn."""
 READ_ONLY_IN_CONFIG = {"insecure", "secret_file"}
 """Settings that are read only in `config.py`, to validate other settings."""
+ALWAYS_IN_A_TASK = {
+    "raftdoc/auth/issuer_keys.py",
+    "raftdoc/cluster/group_calls.py",
+    "raftdoc/database/dependencies.py",
+    "raftdoc/database/files/upload.py",
+    "raftdoc/database/indexes/driver.py",
+    "raftdoc/database/live/hub.py",
+    "raftdoc/database/quotas/traffic.py",
+    "raftdoc/gateway/topology/monitors.py",
+}
+"""Modules whose timeouts and task groups no query and no command of a transaction reaches."""
 BLOCKING_SLEEP = "time.sleep"
 TIMED_BENCHMARKS = (
     "tests/benchmarks/compare_scale.py",
@@ -58,6 +70,20 @@ def test_no_handler_swallows_base_exception() -> None:
         and not isinstance(node.body[-1], ast.Raise)
     ]
     assert swallowed == []
+
+
+def test_request_gets_a_task_before_a_timeout_or_task_group() -> None:
+    """A request may begin without a task (`routing.fast_path`), and these would then raise RuntimeError."""
+    unguarded = [
+        f"{source.name}:{node.lineno}"
+        for source in product_sources()
+        if source.package in ("gateway", "database", "cluster", "auth", "routing", "node")
+        and source.name not in ALWAYS_IN_A_TASK
+        for node in source.nodes
+        if isinstance(node, ast.AsyncFunctionDef)
+        and re.search(r"asyncio\.(timeout|timeout_at|TaskGroup)\(", ast.unparse(node).partition("ensure_task()")[0])
+    ]
+    assert unguarded == []
 
 
 def test_no_timeout_can_swallow_a_cancellation() -> None:

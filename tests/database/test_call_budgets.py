@@ -85,7 +85,8 @@ class LoopbackTransport(asyncio.Transport):
         return False
 
     async def exchange(self, request: bytes) -> bytes:
-        self._connection.data_received(request)
+        # As with a socket, the request arrives outside any task.
+        asyncio.get_running_loop().call_soon(self._connection.data_received, request)
         return await self._responses.get()
 
 

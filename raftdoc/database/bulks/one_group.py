@@ -30,6 +30,7 @@ from raftdoc.routing.requests import Request
 from raftdoc.statemachine.commands import PreviousChunk
 from raftdoc.statemachine.documents.update_steps import BulkMode
 from raftdoc.statemachine.outcome import Idempotency, MultiCommandRequest, Outcome
+from raftdoc.transport.tasks import ensure_task
 
 
 class GroupBulks:
@@ -217,6 +218,7 @@ class _BulkJob:
 
         # The first command registers the key and describes the whole request, so the others wait for it.
         first = [] if self._request.idempotency is None else [track(chunks[0], await self.send_chunk(0, chunks[0]))]
+        await ensure_task()
         async with asyncio.TaskGroup() as tasks:
             rest = list(enumerate(chunks))[len(first) :]
             sent = [tasks.create_task(send_with_slot(position, chunk)) for position, chunk in rest]

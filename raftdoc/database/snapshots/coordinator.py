@@ -21,6 +21,7 @@ from raftdoc.routing.fan_out import fan_out, fan_out_best_effort
 from raftdoc.routing.requests import ConsistentSnapshot, PinnedSnapshotHolder, Request, SnapshotPin
 from raftdoc.routing.rpc.attempts import should_try_next_node
 from raftdoc.routing.rpc.encoding import Result, RpcKind
+from raftdoc.transport.tasks import ensure_task
 
 log = logging.getLogger("raftdoc.database")
 
@@ -212,6 +213,7 @@ class SnapshotCoordinator:
         waiter = _SnapshotWaiter(self._now_ns(), request.deadline_ns)
         line.waiting.append(waiter)
         try:
+            await ensure_task()
             async with asyncio.timeout(max(0, request.deadline_ns - self._now_ns()) / NS_PER_S):
                 while waiter.snapshot is None:
                     if line.trying is not None and not line.trying.done():

@@ -21,6 +21,7 @@ from raftdoc.cluster.services import NodeServices
 from raftdoc.ids import CATALOG_GROUP, GroupId, NodeId
 from raftdoc.limits import NS_PER_S
 from raftdoc.statemachine.catalog.records import DatabaseRecord
+from raftdoc.transport.tasks import ensure_task
 from raftdoc.wire.messages import ClockRequest, ClockResponse
 
 PATIENCE_FRACTION: Final = 2
@@ -70,6 +71,7 @@ class PeerClocks:
             asyncio.get_running_loop().call_soon(self._send, record)
         # Wait for only half of the remaining time, because the read may not need the node that is late.
         wait_s = (deadline_ns - self._node.clock.now_ns()) / 2 / NS_PER_S
+        await ensure_task()
         with suppress(TimeoutError):
             async with asyncio.timeout(wait_s):
                 await current.is_ready.wait()

@@ -57,6 +57,7 @@ from raftdoc.statemachine.shards.service import (
     is_key_registration,
 )
 from raftdoc.statemachine.transactions.decide import is_commit_decision
+from raftdoc.transport.tasks import ensure_task
 
 log = logging.getLogger("raftdoc.database")
 
@@ -594,6 +595,7 @@ class PrimaryShard:
         """
         lock = self._locks.setdefault(record.group, asyncio.Lock())
         try:
+            await ensure_task()
             async with asyncio.timeout(max(0, deadline_ns - self._now_ns()) / NS_PER_S):
                 await lock.acquire()
         except TimeoutError:

@@ -26,6 +26,7 @@ from raftdoc.limits import LIST_LIMIT_MAX, MIB, NS_PER_S
 from raftdoc.primitives.shared_budget import SharedBudget
 from raftdoc.query.reads.paging import Paging
 from raftdoc.routing.requests import Consistency
+from raftdoc.transport.tasks import ensure_task
 
 T = TypeVar("T")
 
@@ -101,6 +102,7 @@ class Cursor:
 
     async def next_batch(self, command: MongoCommand, size: int | None) -> CursorBatch:
         """Return the next batch, or an empty one as soon as the cursor is closed."""
+        await ensure_task()
         wait = self.wait = asyncio.timeout(None)
         try:
             async with wait:

@@ -171,8 +171,6 @@ class MongoCommand:
     """When `maxTimeMS` expires, or None without it."""
     is_answered = True
     """False if the client expects no response."""
-    needs_task = False
-    """Whether the command runs in `start_eagerly`, and has not suspended yet."""
     is_feed = False
     """The command waits for changes, so a long duration is normal."""
     is_of_account = False
@@ -219,12 +217,6 @@ class MongoCommand:
         if isinstance(number, int) and isinstance(id, bytes) and len(id) == UUID_BYTES:
             self.logical_session = f"{SESSION_PREFIX}{id.hex()}"
             self.idempotency_key = f"{self.logical_session}:{number:d}"
-
-    async def ensure_task(self) -> None:
-        """Continue in a task, if the command has started without one."""
-        if self.needs_task:
-            self.needs_task = False
-            await asyncio.sleep(0)
 
     def deadline_after(self, limit_ms: int) -> int:
         """Return the deadline for a timeout that counts from the start of the command."""
