@@ -8,7 +8,6 @@ totals        documents, bytes, digest; those of its order or its bindings, if a
 from __future__ import annotations
 
 import struct
-from dataclasses import dataclass, field
 from operator import attrgetter, itemgetter
 from typing import Any, Final, NamedTuple
 
@@ -17,6 +16,7 @@ import orjson
 
 from raftdoc.errors import FormatTooNew, InvalidRequest, StateCorrupt
 from raftdoc.ids import GroupId, Incarnation
+from raftdoc.primitives.records import Record, factory
 from raftdoc.query.collections.options import keeps_insertion_order
 from raftdoc.query.indexes.definition import ID_INDEX_NAME
 from raftdoc.query.search_indexes.columns import ColumnChangeTracker
@@ -57,8 +57,7 @@ class BindingTotals(NamedTuple):
     digest: int = 0
 
 
-@dataclass(slots=True)
-class Collection:
+class Collection(Record):
     name: str
     id: int
     created_ms: int
@@ -72,7 +71,7 @@ class Collection:
     digest: int = 0
     """The digest of the documents."""
     next_index_id: int = FIRST_INDEX_ID
-    indexes: list[CollectionIndex] = field(default_factory=list)
+    indexes: list[CollectionIndex] = factory(list)
     """The indexes, in the order of their ids."""
     rules: CollectionRules | None = None
     """The validation rules for documents, or None if there are none."""
@@ -82,7 +81,7 @@ class Collection:
     derived: SearchIndexTracker | None = None
     """This node's local state for the collection's search indexes, or None if there are none."""
     has_collation: bool = False
-    columns: ColumnChangeTracker = field(default_factory=ColumnChangeTracker.create_empty, compare=False)
+    columns: ColumnChangeTracker = factory(ColumnChangeTracker.create_empty)
     """This node's local column data for analytical queries on the collection."""
     watch: int = 0
     """A number that stays as long as the documents do not change, or 0. See `statemachine.replacement`."""
@@ -94,7 +93,7 @@ class Collection:
     """Set if shards place the documents by the shard key."""
     is_described_anew: bool = False
     """Whether this slice has changed the descriptor."""
-    _index_summary: IndexSummary = field(default=NO_INDEXES, compare=False, repr=False)
+    _index_summary: IndexSummary = NO_INDEXES
 
     @property
     def index_summary(self) -> IndexSummary:
@@ -149,10 +148,8 @@ class Collection:
         return index is not None and index.definition.tables is not None and index.definition.state != "failed"
 
     def copy(self) -> Collection:
-        copy = Collection(*_COLLECTION_FIELDS(self))
-        copy.indexes, copy.order = [*map(CollectionIndex.copy, self.indexes)], self.order and self.order.copy()
-        copy.is_described_anew = False
-        return copy
+        indexes, order = [*map(CollectionIndex.copy, self.indexes)], self.order and self.order.copy()
+        return self._replace(indexes=indexes, order=order, is_described_anew=False)
 
     def end_watch(self) -> None:
         if self.watch:
@@ -245,9 +242,6 @@ class Collection:
             orjson.loads(self.options),
             self.format_digest(),
         )
-
-
-_COLLECTION_FIELDS: Final = attrgetter(*Collection.__match_args__)
 
 
 def has_watch(collection: Collection | None, watch: int) -> bool:

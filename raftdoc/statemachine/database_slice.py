@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
 from itertools import repeat
 from typing import Any, ClassVar, Final, NamedTuple
 
@@ -11,6 +10,7 @@ from raftdoc.access.staging import TEMPORARY_MARK
 from raftdoc.document.json_writer import encode_json
 from raftdoc.levels import Feature
 from raftdoc.limits import COLLECTIONS_MAX
+from raftdoc.primitives.records import Record, factory
 from raftdoc.query.filters.filter import Filter
 from raftdoc.statemachine.capped.order import ORDER_INDEX_ID, OrderIndex
 from raftdoc.statemachine.changes.filter_index import FilterIndex
@@ -109,8 +109,7 @@ class Savepoint(NamedTuple):
     undo_count: int
 
 
-@dataclass(slots=True, eq=False, repr=False)
-class DatabaseSlice:
+class DatabaseSlice(Record, eq=False):
     """The state that the handlers of DatabaseMachine change."""
 
     needs_permits: ClassVar[bool] = True
@@ -138,11 +137,11 @@ class DatabaseSlice:
     """The counted size of the collections before this slice, or None if it has not been computed."""
     requests: IdempotencyRecords | None = None
     """The group's idempotency records. None in a draft."""
-    touched: dict[str, Collection | None] = field(default_factory=dict)
+    touched: dict[str, Collection | None] = factory(dict)
     """Copies of the collections that this slice has used. The value is None for a dropped collection."""
     guards: WriteGuards | None = None
     """The current command's row filters, or None if its sender may write all documents."""
-    conditions: dict[str, FilterIndex[tuple[bytes, Filter | None]]] = field(default_factory=dict)
+    conditions: dict[str, FilterIndex[tuple[bytes, Filter | None]]] = factory(dict)
     """A cache for `locks.conditions_in`, by collection."""
     writer: ChangeWriter | None = None
     """Writes to the change log, or None if changes are not logged."""
@@ -157,7 +156,7 @@ class DatabaseSlice:
     permits: Permits = NO_PERMITS
     ledger: ClaimLedger | None = None
     """The current command's ledger, if the command writes to a collection with claims."""
-    routes: Mapping[str, Route] = field(default_factory=dict)
+    routes: Mapping[str, Route] = factory(dict)
     """How the current command has reached this shard, for each of its collections that has a shard key."""
     written: list[DocumentWrite] | None = None
     """The writes that the current command has made so far, if it is being prepared for a two-phase commit."""
@@ -166,7 +165,7 @@ class DatabaseSlice:
 
     Maps (collection, id key) to the hash of the document's latest shard key value. None unless a command is prepared.
     """
-    _collection_count: int = field(init=False)
+    _collection_count: int = 0
 
     def __post_init__(self) -> None:
         self._collection_count = len(self.committed)

@@ -82,7 +82,6 @@ class DraftSlice(DatabaseSlice):
     affect which documents an index includes.
     """
 
-    __slots__ = ()
     needs_permits = False
     is_draft = True
 

@@ -12,7 +12,6 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from operator import attrgetter
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 import msgpack
@@ -22,6 +21,7 @@ from raftdoc.errors import FormatTooNew, StateCorrupt
 from raftdoc.ids import Index, make_revision
 from raftdoc.levels import CLUSTER_VERSION_MAX, Feature
 from raftdoc.limits import APPLY_FETCH_KEYS, KIB, MIB
+from raftdoc.primitives.records import Record, factory
 from raftdoc.raft.messages import Entry
 from raftdoc.statemachine.effort import UNLIMITED_EFFORT, EffortExceeded
 from raftdoc.statemachine.idempotency.queues import EvictionQueue, QueueSlice
@@ -70,8 +70,7 @@ as the hash.
 """
 
 
-@dataclass(slots=True)
-class MachineProgress:
+class MachineProgress(Record):
     """The counters of a machine, in the META record `state`. They are written with every slice."""
 
     applied_index: Index = NONE_APPLIED
@@ -119,10 +118,7 @@ class MachineProgress:
     """The size of all changes that the present `Hold` has retained, including those that have expired since."""
 
     def copy(self) -> MachineProgress:
-        return MachineProgress(*_PROGRESS_FIELDS(self))
-
-
-_PROGRESS_FIELDS: Final = attrgetter(*MachineProgress.__match_args__)
+        return self._replace()
 
 
 @dataclass(slots=True)
@@ -212,8 +208,7 @@ class PrecomputedEntry(Generic[_T]):
         self._entry, self._target, self._outcomes = entry, target, outcomes
 
 
-@dataclass(slots=True, eq=False, repr=False)
-class StagedWrites:
+class StagedWrites(Record, eq=False):
     """A slice's pending writes (`changes`). `index`, `time_ms` and `ordinal` describe the current entry."""
 
     engine: EngineReads
@@ -222,20 +217,20 @@ class StagedWrites:
     """The slice's own copy of the counters that it was created with."""
     effort_max: int = UNLIMITED_EFFORT
     """The budget for one entry (see `effort`)."""
-    changes: KeyChanges = field(default_factory=dict)
-    changed_keys: dict[bytes, ChangedKeys] = field(default_factory=dict)
+    changes: KeyChanges = factory(dict)
+    changed_keys: dict[bytes, ChangedKeys] = factory(dict)
     """Sorted changed keys, by index prefix. See `indexes.holders`."""
     is_sealed: bool = False
     """Whether the changes are final. See `Engine.seal`."""
-    foreseen: list[bytes] = field(default_factory=list)
+    foreseen: list[bytes] = factory(list)
     """The keys that `get` will probably need next, in this order."""
-    fetched: dict[bytes, bytes | None] = field(default_factory=dict)
+    fetched: dict[bytes, bytes | None] = factory(dict)
     """Prefetched engine values for some of the `foreseen` keys. They cannot change before this slice is written."""
-    reread: dict[bytes, bytes | None] = field(default_factory=dict)
+    reread: dict[bytes, bytes | None] = factory(dict)
     """The engine's values for the keys of `get_repeatedly`."""
-    index: Index = field(init=False)
-    time_ms: int = field(init=False)
-    time_before_ms: int = field(init=False)
+    index: Index = NONE_APPLIED
+    time_ms: int = 0
+    time_before_ms: int = 0
     """The log times of the current entry and of the previous entry."""
     is_alone: bool = False
     """Whether the current command is the only one in its entry."""
@@ -256,14 +251,14 @@ class StagedWrites:
     """Whether the current command applies all of its writes or none."""
     author: Sequence[Any] = ()
     """The author (user and label) that the change log records for the writes that are currently being applied."""
-    prepared: Mapping[bytes, TransactionLocks] = field(default_factory=dict)
+    prepared: Mapping[bytes, TransactionLocks] = factory(dict)
     """The prepared cross-shard transactions that await their decision. The mapping is replaced, never mutated."""
     gathered: PieceBuffer = EMPTY_PIECE_BUFFER
     revisions_above: int = 0
     """An offset added to the log index to form revisions. See the command BEGIN_RESTORE."""
     revisions_begin: int = 0
     """Another offset added to the log index, derived from the time of the group's first command."""
-    queues: dict[EvictionQueue, QueueSlice] = field(default_factory=partial(defaultdict, QueueSlice))
+    queues: dict[EvictionQueue, QueueSlice] = factory(partial(defaultdict, QueueSlice))
     """This slice's changes to those eviction queues of idempotency records that it has used."""
     _work_bytes_before: int = 0
     work_bytes: int = 0
@@ -273,7 +268,7 @@ class StagedWrites:
     precomputed_key_count: int = 0
     """The number of stored index entries that the leader had computed and sent in the Raft log."""
     effort: int = 0
-    _effort_stop: int = field(init=False)
+    _effort_stop: int = 0
     work_keys: int = 0
     """The number of document and index entry writes and deletes. Repeated writes of one key count separately."""
     index_bytes: int = 0

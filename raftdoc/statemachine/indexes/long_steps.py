@@ -10,7 +10,6 @@ their own. Either way they store the same bytes.
 
 from __future__ import annotations
 
-from dataclasses import replace
 from itertools import islice, repeat
 from operator import add, itemgetter
 from typing import NamedTuple
@@ -53,7 +52,7 @@ class LongStep:
         self._documents_max = scale_step_documents(collection, build.ref, INDEX_LONG_STEP_DOCUMENTS_MAX)
         # The copy needs its own key maker, because `compute` may run in another thread. Its prefix is empty, because
         # the keys are sent through the log without the prefix.
-        self._index = replace(index, maker=index.definition.create_key_maker(), prefix=b"")
+        self._index = index._replace(maker=index.definition.create_key_maker(), prefix=b"")
         self._index_prefix = index.prefix
         # Safety: take the digest and open the scan together. A scan sees the state at its creation, so the two agree.
         self._digest = collection.digest.to_bytes(DIGEST_BYTES)

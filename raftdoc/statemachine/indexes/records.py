@@ -16,8 +16,6 @@ collection's totals.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from operator import attrgetter
 from struct import Struct
 from typing import Any, Final, NamedTuple
 
@@ -27,6 +25,7 @@ from raftdoc.document.json_writer import encode_json
 from raftdoc.errors import StateCorrupt, WrongCollationTables
 from raftdoc.levels import Feature
 from raftdoc.locales.collators import collation_tables_version
+from raftdoc.primitives.records import Record
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.indexes.entries import KeyMaker
 from raftdoc.query.indexes.kinds import parse_index_definition
@@ -68,8 +67,7 @@ class IndexInfo(NamedTuple):
     """Why the build failed, or "" if it did not."""
 
 
-@dataclass(slots=True)
-class CollectionIndex:
+class CollectionIndex(Record):
     definition: IndexDefinition
     maker: KeyMaker
     """Shared by all copies of the index, except those of drafts."""
@@ -103,13 +101,11 @@ class CollectionIndex:
     """This shard's part of the index's claims. Set only in a shard, for an index that rejects duplicates."""
     entry_bytes: int | None = None
     """The size of the keys and values of the entries, or None if the index was created before cluster version 4."""
-    step_effort: int = field(default=0, compare=False)
+    step_effort: int = 0
     """The effort of the last build step that this node has applied. It is not part of the replicated state."""
 
     def copy(self) -> CollectionIndex:
-        copy = CollectionIndex(*_INDEX_FIELDS(self))
-        copy.claims = self.claims and self.claims.copy()
-        return copy
+        return self._replace(claims=self.claims and self.claims.copy())
 
     @property
     def has_unerased_failure(self) -> bool:
@@ -271,9 +267,6 @@ class CollectionIndex:
 
     def info(self) -> IndexInfo:
         return IndexInfo(self.definition, self.created_ms, self.entry_count, self.documents_done, self.failure)
-
-
-_INDEX_FIELDS: Final = attrgetter(*CollectionIndex.__match_args__)
 
 
 def measure_entries(entries: dict[bytes, bytes]) -> int:
