@@ -140,6 +140,7 @@ def compute_statements(
             if len(targets := [*islice(documents.iter_matches(plan, position), 2)]) > 1:
                 break
             computed.append((yield from _compute_statement(plan, [targets[0].body] if targets else [], held_count)))
+            plan.count_and_should_yield()
             for write in computed[-1].writes:
                 if len(write.after or b"") > LARGE_DOCUMENT_BYTES:
                     # The later statements would work on this document, which is too large for the event loop.

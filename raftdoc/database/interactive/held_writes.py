@@ -6,7 +6,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import accumulate
+from itertools import accumulate, chain
 from operator import attrgetter
 from typing import Final
 
@@ -139,9 +139,10 @@ class StatementBuffer:
         found = await self._find_by_keys(plans)
         if found is None:
             found = await self._search(plans)
-        largest = max([plan.estimated_growth_bytes for plan in plans]) + max(map(len, found), default=0)
-        is_cheap = all(plan.is_change_cheap if plan.only_id_key else plan.is_entirely_cheap for plan in plans)
-        on_loop = largest <= LARGE_DOCUMENT_BYTES and is_cheap
+        on_loop, room = True, LARGE_DOCUMENT_BYTES - max(map(len, found), default=0)
+        for plan in plans:
+            is_cheap = plan.is_change_cheap if plan.only_id_key else plan.is_entirely_cheap
+            on_loop &= is_cheap and plan.estimated_growth_bytes <= room
         steps, request = compute_statements(plans, found, len(self._transaction.writes)), self._request
         if on_loop and len(plans) == 1 and len(found) <= 1:
             # Fast path: a single document takes one step, so it needs no time slicing.
@@ -152,8 +153,8 @@ class StatementBuffer:
     async def _find_by_keys(self, plans: Sequence[UpdatePlan]) -> FoundDocuments | None:
         """Return the documents of statements that each name an id or a unique key, or None if a search is needed."""
         transaction, collection = self._transaction, self._collection
-        found, request, byte_count = FoundDocuments(), None, 0
-        found.by_statement = matches = list[list[bytes]]()
+        matches: list[list[bytes]] = []
+        byte_count = 0
         for plan in plans:
             spec, filter = plan.spec, None if plan.only_id_key else plan.filter
             if filter is None:
@@ -165,17 +166,21 @@ class StatementBuffer:
                 return None
             if id is None:
                 return None
-            # A read of a snapshot records nothing in its request.
-            request = request if request and transaction.snapshot else self._request.subrequest()
+            request = self._create_read_request()
             if (texts := await self._pending.find_by_id(request, collection, id, filter)) is None:
                 return None
-            found += texts
             matches.append(texts)
             if len(plans) > 1 and (byte_count := byte_count + sum(map(len, texts))) > BATCH_BYTES_MAX:
                 raise TooLarge("what a batch of statements reads", limit=BATCH_BYTES_MAX)
             if not transaction.snapshot:
                 transaction.record_reached(request.report.indexes)
+        found = FoundDocuments(chain.from_iterable(matches))
+        found.by_statement = matches
         return found
+
+    def _create_read_request(self) -> Request:
+        """Return the request for one read. Without a snapshot, its report has to tell which state that read saw."""
+        return self._request if self._transaction.snapshot else self._request.subrequest()
 
     async def _begin_statement(self) -> None:
         """Start a statement, periodically checking for conflicts. The dispatcher does the final check."""
@@ -227,7 +232,7 @@ class StatementBuffer:
         to_latest: Callable[[Sequence[bytes]], list[bytes]] = list if written is None else written.get_updated_versions
         search = TransactionQueryState(read, None if takes_all else 1)
         while True:
-            request, work = self._request.subrequest(), PreparedRead.from_request(read, answers.make_find_work)
+            request, work = self._create_read_request(), PreparedRead.from_request(read, answers.make_find_work)
             if len(plans) > 1 and not found:
                 # This work leaves the event loop by itself if it has to test the whole disjunction.
                 shared, brief = make_shared_search(plans, read.query), read.query._replace(is_known_brief=True)

@@ -69,7 +69,8 @@ def record_unheld(
     assert record is not None, transaction.key
     unheld, written = unchecked.unheld, transaction.written[collection]
     is_keyed = bool(record.parts) and database.shard_key_of(name, collection) is not None
-    others, capacity = list[bytes](), HELD_VALUES_MAX
+    others: list[bytes] = []
+    capacity = HELD_VALUES_MAX
     for write, move in zip(writes, moves, strict=True):
         is_first, values = write.key not in written.documents, move.taken[:capacity]
         if not is_first and not values:

@@ -100,6 +100,16 @@ class PinnedState:
                 return False
         return True
 
+    def is_plain_with(self, collections: Sequence[str]) -> bool:
+        """Return whether this is an available state of an unsharded database that still has these collections."""
+        machine, known = self._machine, self.source.collections
+        if self._is_closed or self.is_lent or self._collection_undo or self.replica.machine is not machine:
+            return False
+        for name in collections:
+            if name not in known or known[name].id != machine.collection_id(name):
+                return False
+        return self._role is None and machine.is_plain
+
     def find_writer(self, collection: str, key: bytes) -> bytes | None:
         """Return the id of the next cross-shard transaction to change a document after this state, if one is known."""
         if self._undo and (records := self.index_undo_records().get((collection, key))):
@@ -210,12 +220,7 @@ class PinnedSnapshot(RecentSnapshot):
 
 def try_get_plain_state(snapshot: object, collections: Sequence[str]) -> PinnedState | None:
     """Return the state of a snapshot that is pinned in an unsharded database, if it can read these collections."""
-    if not isinstance(snapshot, PinnedSnapshot) or snapshot.time or not snapshot.states:
+    if type(snapshot) is not PinnedSnapshot or snapshot.time or not snapshot.states or snapshot.is_closed:
         return None
     (state,) = snapshot.states.values()
-    if not database_machine(state.replica).is_plain or not state.source.collections.keys() >= set(collections):
-        return None
-    try:
-        return snapshot.get_state(state.replica, collections)
-    except Compacted:
-        return None
+    return state if state.is_plain_with(collections) and snapshot.pinner.is_hosting(state.replica) else None

@@ -37,7 +37,7 @@ from raftdoc.query.plans.insertion_order import follows_insertion_order
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.reader import DocumentReader, InsertionOrder
-from raftdoc.query.reads.selection import Selection, select_unordered_rows
+from raftdoc.query.reads.selection import Selection, select_id_keys
 from raftdoc.statemachine.documents.searches import SearchReadSet
 from raftdoc.statemachine.documents.update_steps import WriteStep
 
@@ -223,26 +223,29 @@ def find_candidates(
     Each query plan that runs is appended to `searches`, with the id keys of its matches. If there are as many as
     statements, each belongs to one.
     """
-    keys, filters = set[bytes](), [plan.filter for plan in plans]
-    if not isinstance(union := build_disjunction([each.root for each in filters]), Or):
+    keys: set[bytes] = set()
+    filters = [plan.filter for plan in plans]
+    # If two filters cannot be merged into an `$in`, all of them cannot, and the others need no syntax trees.
+    may_merge = not isinstance(build_disjunction([filters[0].root, filters[-1].root]), Or)
+    if may_merge and not isinstance(union := build_disjunction([each.root for each in filters]), Or):
         filters = [Filter(union)]
     while filters:
         # One filter has a prepared plan, whereas planning a disjunction takes longer than running a narrow search.
-        search, rows = select_unordered_rows(Selection(filter=filters[0]), reader, context, counters)
+        search, chunks = select_id_keys(Selection(filter=filters[0]), reader, context, counters)
         if len(filters) > 1 and (search.is_full_scan or search.estimated_keys > SEPARATE_KEYS_MAX):
             yield from context.budget.leave_event_loop()
             filters = [Filter(build_disjunction([each.root for each in filters]))]
             continue
         del filters[0]
-        searches.append((search, matches := list[bytes]()))
+        matches: list[bytes] = []
+        searches.append((search, matches))
         if search.index_name is not None and search is not counters.plan:
             context.budget.joined_by.add((reader.epoch, search.index_name))
-        for row in rows:
-            if row is None:
+        for chunk in chunks:
+            if not chunk:
                 yield None
-            else:
-                keys.add(row.position.id_key)
-                matches.append(row.position.id_key)
+            keys.update(chunk)
+            matches += chunk
             if len(keys) > FOUND_MAX or counters.documents_examined > EXAMINED_MAX:
                 return None
         yield None

@@ -8,18 +8,15 @@ to the client, which adds them to the transaction's writes.
 from __future__ import annotations
 
 from collections.abc import Generator, Sequence
-from typing import NamedTuple
+from typing import TypeAlias
 
 from raftdoc.database.statements.plan import DocumentEffect, UpdatePlan
 from raftdoc.database.statements.results import FilterUpdateResult
 from raftdoc.errors import TooLarge
 from raftdoc.statemachine.documents.update_steps import ReturnDocument
 
-
-class ComputedStatement(NamedTuple):
-    result: FilterUpdateResult
-    effects: list[DocumentEffect]
-    """The effects that actually change a document."""
+ComputedStatement: TypeAlias = tuple[FilterUpdateResult, list[DocumentEffect]]
+"""The result of a statement, and its effects that actually change a document."""
 
 
 def compute_statement(
@@ -31,10 +28,12 @@ def compute_statement(
         InvalidRequest: the update or the projection cannot be applied to a document.
         TooLarge: the changed documents have more than `bytes_max` bytes.
     """
-    result, effects, byte_count = FilterUpdateResult(matched=len(found)), list[DocumentEffect](), 0
+    result, byte_count = FilterUpdateResult(len(found)), 0
+    effects: list[DocumentEffect] = []
     targets: Sequence[bytes | None] = [None] if plan.spec.upsert and not found else found
     for position, before in enumerate(targets):
         if position:
+            plan.count_and_should_yield()
             yield None
         effect = plan.compute_effect(before)
         if effect.after != before:
@@ -45,6 +44,5 @@ def compute_statement(
             result.upserted_id = effect.id
         if plan.spec.answer is not ReturnDocument.NONE and (shown := plan.build_returned_document(effect)) != b"null":
             result.document = shown
-        plan.count_and_should_yield()
     result.modified = len(effects) if found else 0
-    return ComputedStatement(result, effects)
+    return result, effects

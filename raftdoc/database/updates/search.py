@@ -7,7 +7,7 @@ resume. A first query determines the ranges of ids that have the matches, and ea
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Awaitable, Generator, Sequence
+from collections.abc import Awaitable, Generator, Iterator, Sequence
 from functools import partial
 from heapq import merge
 from itertools import islice
@@ -36,7 +36,7 @@ from raftdoc.query.plans.sorted_ids import IDS_PER_SORT_STEP
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.answers import ReadWork, ResultT
 from raftdoc.query.reads.find import may_have_more_rows
-from raftdoc.query.reads.selection import Selection, select_unordered_rows
+from raftdoc.query.reads.selection import Selection, select_id_keys
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.pacing import ITEMS_PER_YIELD
 from raftdoc.statemachine.documents.searches import SearchCheck
@@ -377,13 +377,13 @@ class UpdateTargetSearch:
         self.epoch, seed = reader.epoch, context.seed
         self._counters = QueryCounters(budget=context.budget)
         yield from self._plan.bind_to_query(reader, context)
-        plan, rows = select_unordered_rows(Selection(filter=self._plan.filter), reader, context, self._counters)
+        plan, chunks = select_id_keys(Selection(filter=self._plan.filter), reader, context, self._counters)
         scan, self.total = _Candidates(ranges=[(b"", None)]), reader.document_count
         if plan.is_primary_scan and plan.is_bounded and plan.ranges and not plan.are_points:
             scan = _Candidates(ranges=plan.ranges)
             self.total = reader.estimate(None, plan.ranges[0][0], plan.ranges[-1][1])
         if not plan.is_full_scan and (scan.ranges is not plan.ranges or self.total < RANGE_DOCUMENTS_MIN):
-            keys = yield from _collect_sorted_ids(rows)
+            keys = yield from _collect_sorted_ids(chunks)
             # A batch matches each document again. If the filter uses `$rand`, a document would have to be lucky twice,
             # so scan instead.
             if keys is not None and context.seed == seed:
@@ -459,17 +459,17 @@ def _match_candidates(
         yield from run_plan(scan, reader, predicate, counters)
 
 
-def _collect_sorted_ids(rows: Rows) -> Generator[None, None, list[bytes] | None]:
-    """Return the rows' id keys in order, or None if they need too much memory. Yield at pause points."""
+def _collect_sorted_ids(chunks: Iterator[Sequence[bytes]]) -> Generator[None, None, list[bytes] | None]:
+    """Return the chunks' id keys in order, or None if they need too much memory. Yield at pause points."""
     runs, byte_count = [list[bytes]()], 0
-    for row in rows:
-        if row is None:
+    for chunk in chunks:
+        if not chunk:
             yield None
             continue
-        runs[-1].append(key := row.position.id_key)
-        if (byte_count := byte_count + len(key) + ID_OVERHEAD_BYTES) > IDS_BYTES_MAX:
+        runs[-1] += chunk
+        if (byte_count := byte_count + sum(map(len, chunk)) + ID_OVERHEAD_BYTES * len(chunk)) > IDS_BYTES_MAX:
             return None
-        if len(runs[-1]) == IDS_PER_SORT_STEP:
+        if len(runs[-1]) >= IDS_PER_SORT_STEP:
             # One long sort would hold the GIL.
             runs[-1].sort()
             runs.append([])

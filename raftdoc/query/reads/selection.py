@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, TypeVar
 
 from raftdoc.document import encode_key
@@ -13,14 +13,14 @@ from raftdoc.query.filters.filter import Filter
 from raftdoc.query.filters.ranked import RankedSearch
 from raftdoc.query.plans.costs import LARGE_RANGE_KEYS
 from raftdoc.query.plans.counters import QueryCounters
-from raftdoc.query.plans.execute import DocumentSink, Rows, RowSkipper, run_plan
+from raftdoc.query.plans.execute import DocumentSink, Rows, RowSkipper, iter_plan_entries, run_plan
 from raftdoc.query.plans.insertion_order import follows_insertion_order, scan_in_insertion_order
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.planner import NO_PLAN, find_best_plans, rank_all_plans
 from raftdoc.query.plans.position_token import CursorPosition
 from raftdoc.query.plans.race import race_plans
 from raftdoc.query.plans.requirements import PlanRequirements
-from raftdoc.query.reader import DocumentReader
+from raftdoc.query.reader import DocumentReader, IndexEntry
 from raftdoc.query.reads.columnar import ColumnarScan, choose_columnar_scan, scan_with_columnar_fallback
 from raftdoc.query.reads.geo_plans import plan_geo_read
 from raftdoc.query.reads.ranked_search import plan_ranked_search
@@ -194,10 +194,23 @@ def _find_plans_to_race(plans: PlanChoice, query: Selection) -> tuple[Plan, Plan
     return (scan, index) if min(scan.estimated_keys, index.estimated_keys) >= LARGE_RANGE_KEYS else None
 
 
-def select_unordered_rows(
+def select_id_keys(
     query: Selection, reader: DocumentReader, context: EvaluationContext, counters: QueryCounters
-) -> tuple[Plan, Rows]:
-    """Return the plan and the unordered rows of a request, for updates, which need only the ids."""
+) -> tuple[Plan, Iterator[Sequence[bytes]]]:
+    """Return the plan of a request, and the id keys of its matches in any order, for updates.
+
+    The keys come in chunks, and an empty chunk is a pause point.
+    """
     wanted = PlanRequirements(query.filter, paths=(), hint=query.hint, is_ordered=False, context=context)
     plans = choose_plans(query, reader, wanted)
-    return plans.chosen, PlanExecution(plans, query, reader, context, counters).rows(None)
+    plan = plans.chosen
+    if plan.is_covered and plan.index is not None and not (plan.needs_predicate or plan.insertions or plans.search):
+        return plan, _iter_entry_ids(iter_plan_entries(plan, reader, counters))
+    rows = PlanExecution(plans, query, reader, context, counters).rows(None)
+    return plan, (() if row is None else (row.position.id_key,) for row in rows)
+
+
+def _iter_entry_ids(chunks: Iterator[list[IndexEntry]]) -> Iterator[Sequence[bytes]]:
+    for chunk in chunks:
+        yield [entry.id_key for entry in chunk]
+        yield ()

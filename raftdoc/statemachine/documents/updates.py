@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby, islice
+from operator import attrgetter
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import orjson
@@ -161,13 +162,13 @@ class StepApplier:
             ), None
 
     def _apply_step(self, step: WriteStep, answer: ReturnDocument) -> tuple[StepResult, bytes | None]:
-        kind, id_key = step[:2]
-        collection = self._target.collection(self._name)
-        old = None if collection is None else self._target.staged.get(collection.prefix + id_key)
-        if old is None and collection is not None and collection.is_view:
-            raise build_view_write_error(self._target.staged, self._name)
-        self._target.staged.work_bytes += 0 if old is None else len(old)
-        guards = self._target.guards
+        target, kind, id_key = self._target, step[0], step[1]
+        collection, guards = target.collection(self._name), target.guards
+        old = None if collection is None else target.staged.get(collection.prefix + id_key)
+        if old is not None:
+            target.staged.work_bytes += len(old)
+        elif collection is not None and collection.is_view:
+            raise build_view_write_error(target.staged, self._name)
         if guards is not None and kind != StepKind.INSERT and guards.is_unwritable(self._name, old):
             if creates_document(step):
                 # An upsert may not see the document, but cannot reuse its id either, so deny access.
@@ -175,55 +176,66 @@ class StepApplier:
             if guards.is_hidden(self._name, old):
                 return NOT_FOUND, None
         if kind == StepKind.INSERT:
-            return (DUPLICATE_ID if old is not None else self._write(id_key, self._to_stored(step[2]), None)), None
-        expected, argument = step[2:4]
+            return (DUPLICATE_ID, None) if old is not None else self._store(collection, id_key, None, step[2])
+        expected, argument = step[2], step[3]
         if expected is not None and expected != revision_of(old):
             return STALE, None
-        if kind == StepKind.REPLACE:
-            return self._replace(id_key, old, argument, answer, REPLACE, upsert=step[4])
-        if kind == StepKind.UPDATED:
-            return self._replace(id_key, old, argument, answer, step[4] if step[4:] else UPDATE, upsert=False)
         if kind == StepKind.UPDATE:
-            return self._update(id_key, old, argument, answer, base=step[4])
-        assert kind == StepKind.DELETE, kind
-        return self._delete(collection, id_key, old, argument, answer)
-
-    def _replace(
-        self,
-        id_key: bytes,
-        old: bytes | None,
-        document: bytes,
-        answer: ReturnDocument,
-        operation: Operation,
-        *,
-        upsert: bool,
-    ) -> tuple[StepResult, bytes | None]:
-        if old is None and not upsert:
+            return self._update(collection, id_key, old, argument, answer, step[4])
+        if kind == StepKind.DELETE:
+            return self._delete(collection, id_key, old, argument, answer)
+        assert kind in (StepKind.REPLACE, StepKind.UPDATED), kind
+        if old is None and not (kind == StepKind.REPLACE and step[4]):
             return NOT_FOUND, None
-        document = self._to_stored(document)
-        if old is not None and len(old) == DOCUMENT_HEADER.size + len(document) and old.endswith(document):
-            return self._leave_unchanged(old, answer)
-        shown = self._build_returned_document(answer, old, document)
-        return self._write(id_key, document, old, operation), shown
+        operation = REPLACE if kind == StepKind.REPLACE else step[4] if step[4:] else UPDATE
+        return self._store(collection, id_key, old, argument, answer, operation)
 
     def _update(
-        self, id_key: bytes, old: bytes | None, number: int, answer: ReturnDocument, *, base: bytes | None
+        self,
+        collection: Collection | None,
+        id_key: bytes,
+        old: bytes | None,
+        number: int,
+        answer: ReturnDocument,
+        base: bytes | None,
     ) -> tuple[StepResult, bytes | None]:
         change = self.get_parsed_change(number)
         if old is None:
-            return (NOT_FOUND, None) if base is None else self._insert(id_key, change, base, answer)
-        body = _strip_header(old)
+            if base is None:
+                return NOT_FOUND, None
+            if self._target.routes:
+                # Check for a duplicate id first, so that this error precedes an invalid update's, as it does without
+                # shards.
+                check_id_not_elsewhere(self._target, self._name, id_key)
+            return self._store(
+                collection, id_key, None, change.apply_to(orjson.loads(base), is_insert=True) or base, answer
+            )
+        body = old[DOCUMENT_HEADER.size :]
         after = change.apply_to_stored(body, self._target.staged.charge_effort)
         if after is None:
             # A document with this id exists but does not match the guard, so an upsert would create a duplicate.
             return (NOT_FOUND if base is None else DUPLICATE_ID), None
         if after is body:
             return self._leave_unchanged(old, answer)
-        stored = self._to_stored(after)
+        stored = sort_meta_fields(self._target, collection, after)
         if stored is not after and stored == body:
             return self._leave_unchanged(old, answer)
-        shown = self._build_returned_document(answer, old, stored)
-        return self._write(id_key, stored, old, change.operation_for(stored)), shown
+        return self._write(collection, id_key, old, stored, answer, change.operation_for(stored))
+
+    def _store(
+        self,
+        collection: Collection | None,
+        id_key: bytes,
+        old: bytes | None,
+        document: bytes,
+        answer: ReturnDocument = ReturnDocument.NONE,
+        operation: Operation = REPLACE,
+    ) -> tuple[StepResult, bytes | None]:
+        """Write a whole document, unless it equals the stored one. A time series sorts its metadata first."""
+        document = sort_meta_fields(self._target, collection, document)
+        if old is not None and len(old) == DOCUMENT_HEADER.size + len(document) and old.endswith(document):
+            return self._leave_unchanged(old, answer)
+        return self._write(collection, id_key, old, document, answer, operation)
 
     def _leave_unchanged(self, old: bytes, answer: ReturnDocument) -> tuple[StepResult, bytes | None]:
         guards = self._target.guards
@@ -231,17 +243,6 @@ class StepApplier:
             # The sender may only read the document, so it must not be told that its write has succeeded.
             raise guards.build_denial(self._name)
         return StepResult(OK, 0, revision_of(old)), self._build_returned_document(answer, old, _strip_header(old))
-
-    def _insert(
-        self, id_key: bytes, change: ParsedChange, base: bytes, answer: ReturnDocument
-    ) -> tuple[StepResult, bytes | None]:
-        if self._target.routes:
-            # Check for a duplicate id first, so that this error precedes an invalid update's, as it does without
-            # shards.
-            check_id_not_elsewhere(self._target, self._name, id_key)
-        after = self._to_stored(change.apply_to(orjson.loads(base), is_insert=True) or base)
-        shown = self._build_returned_document(answer, None, after)
-        return self._write(id_key, after, None), shown
 
     def _delete(
         self, collection: Collection | None, id_key: bytes, old: bytes | None, number: int, answer: ReturnDocument
@@ -254,18 +255,21 @@ class StepApplier:
         delete_document(self._target, collection, id_key, old)
         return StepResult(OK, StepFlag.MODIFIED), shown
 
-    def _to_stored(self, document: bytes) -> bytes:
-        """Return the document as it will be stored. A time series sorts the members of its metadata field."""
-        return sort_meta_fields(self._target, self._target.collection(self._name), document)
-
-    def _write(self, id_key: bytes, document: bytes, old: bytes | None, operation: Operation = REPLACE) -> StepResult:
-        target = self._target
-        collection = target.collection(self._name) or target.create_collection(self._name)
-        if collection is None:
-            return StepResult("limit_reached")
+    def _write(
+        self,
+        collection: Collection | None,
+        id_key: bytes,
+        old: bytes | None,
+        document: bytes,
+        answer: ReturnDocument,
+        operation: Operation,
+    ) -> tuple[StepResult, bytes | None]:
+        target, shown = self._target, self._build_returned_document(answer, old, document) if answer else None
+        if (collection := collection or target.create_collection(self._name)) is None:
+            return StepResult("limit_reached"), shown
         revision = write_document(target, collection, id_key, document, old, operation)
-        self._target.staged.work_bytes += max(0, len(document) - (0 if old is None else len(old)))
-        return StepResult(OK, StepFlag.MODIFIED if old is not None else StepFlag.CREATED, revision)
+        target.staged.work_bytes += max(0, len(document) - len(old or b""))
+        return StepResult(OK, StepFlag.MODIFIED if old is not None else StepFlag.CREATED, revision), shown
 
     def get_parsed_change(self, number: int) -> ParsedChange:
         """Return one of the command's changes. Raises like `ParsedChange`."""
@@ -507,7 +511,7 @@ def _apply_steps(
         if run.work_keys > keys_max:
             result = build_keys_limit_result(keys_max)
         results.append(result)
-        if mode != BulkMode.UNORDERED and not mode.should_continue(result.code):
+        if result.code != OK and mode != BulkMode.UNORDERED and not mode.should_continue(result.code):
             break
     return results
 
@@ -520,6 +524,8 @@ def _build_bulk_outcome(results: list[StepResult], resume: bytes | None, time_ms
 
 def _with_bounded_reasons(results: list[StepResult]) -> list[StepResult]:
     """Return the results, shortening the error reasons once their total exceeds REASONS_BYTES_MAX."""
+    if not any(map(attrgetter("reason"), results)):
+        return results
     room, bounded = REASONS_BYTES_MAX, []
     for result in results:
         if result.reason is not None:

@@ -19,7 +19,7 @@ from raftdoc.query.spec_size import SHORT_QUERY_LIMITS
 from raftdoc.statemachine.capped.order import OrderIndex
 from raftdoc.statemachine.changes.log import tag_for_member
 from raftdoc.statemachine.changes.since import build_read_to_validate, find_outdated_queries
-from raftdoc.statemachine.collection import Collection, decode_stored_document, has_watch
+from raftdoc.statemachine.collection import Collection, decode_stored_document, has_watch, revision_of
 from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.documents.searches import is_search_valid
@@ -109,7 +109,8 @@ def _tag_by_member(staged: StagedWrites, tag: bytes, members: Sequence[int], ste
 def validate_checks(target: DatabaseSlice, command: Command) -> Outcome | None:
     """Return an error outcome that lists all failed checks, or None if all checks pass."""
     staged = target.staged
-    failed, queries = set[int](), []
+    failed: set[int] = set()
+    queries = []
     bytes_max = limits_for_version(staged.progress.feature_level).work_bytes
     stop_bytes = staged.work_bytes + bytes_max
     for position, (collection, *check) in enumerate(command.checks):
@@ -164,7 +165,7 @@ def _is_check_satisfied(target: DatabaseSlice, name: str, check: Sequence[Any]) 
     stored = None if collection is None else target.staged.get(collection.prefix + id_key)
     target.staged.charge_effort(DOCUMENT_EFFORT + len(stored or b"") // READ_BYTES_PER_US)
     if kind == CheckKind.REVISION:
-        return bool((0 if stored is None else decode_stored_document(stored).revision) == argument)
+        return bool(revision_of(stored) == argument)
     assert kind == CheckKind.FILTER, kind
     if stored is None:
         return False
