@@ -448,3 +448,16 @@ def test_update_with_a_known_shape_gives_the_result_or_error_of_its_first_use() 
 def test_updates_that_differ_only_in_operands_share_their_tree() -> None:
     first, second = [parse_update({"$set": {"a.b": n}, "$pull": {"c": n}}) for n in (1, 2)]
     assert first._content is second._content
+
+
+@pytest.mark.parametrize(
+    ("pipeline", "fields"),
+    [
+        ([{"$set": {"a.x": "$b", "new": 1}}, {"$addFields": {"c": "$$REMOVE"}}], {"a", "new", "c"}),
+        ([{"$unset": "a.x"}, {"$unset": ["b", "c"]}], {"a", "b", "c"}),
+        ([{"$set": {"a": 1}}, {"$project": {"a": 1}}], None),
+        ([{"$replaceWith": "$a"}], None),
+    ],
+)
+def test_pipeline_reports_the_top_level_fields_that_it_may_change(pipeline: Any, fields: set[str] | None) -> None:
+    assert parse_update(pipeline).written_fields == fields

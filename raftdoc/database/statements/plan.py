@@ -372,9 +372,7 @@ class UpdatePlan:
     @property
     def is_change_cheap(self) -> bool:
         """Like `is_filter_cheap`, for the change."""
-        update = self.spec.update
-        # Each further stage of a pipeline can multiply the size of the document.
-        return self.runs_in_state_machine or (isinstance(update, list) and len(update) == 1 and can_run_inline(update))
+        return self.runs_in_state_machine or (self._update is not None and self._update.is_brief_pipeline)
 
     @property
     def is_entirely_cheap(self) -> bool:

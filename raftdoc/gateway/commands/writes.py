@@ -14,7 +14,7 @@ from raftdoc.access.grants import Verb
 from raftdoc.database.database import Database
 from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.statements.results import FilterUpdateResult
-from raftdoc.document import id_to_json_value
+from raftdoc.document import encode_json, id_to_json_value
 from raftdoc.errors.mongo_codes import FAILED_TO_PARSE, TYPE_MISMATCH
 from raftdoc.gateway.codec.documents import INLINE_CONVERSION_BYTES_MAX, encode_changed_document
 from raftdoc.gateway.codec.values import json_to_bson
@@ -182,6 +182,9 @@ def _substitute_variables(wanted: UpdateSpec, variables: LetVariables, now_ms: i
     """Return the update spec with the command's variables substituted, and with one `$$NOW` for all statements."""
     has_variables = variables is not NO_VARIABLES
     if not has_variables and not isinstance(wanted.update, list) and not has_expr_operator(wanted.filter):
+        return wanted
+    parts = wanted.filter, wanted.update, wanted.projection
+    if not has_variables and wanted.is_short and b"$$NOW" not in encode_json(parts):
         return wanted
     variables = variables.with_now(now_ms)
     return wanted._replace(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery, format_for_message
@@ -27,6 +27,17 @@ def parse_update_pipeline(
     pipeline = parse_pipeline(spec, pointer, variables=variables, collation=collation)
     _check_stages(spec, pointer, frozenset(AGGREGATE_STAGES) - ALLOWED_STAGES)
     return pipeline
+
+
+def find_written_fields(spec: list[Any]) -> frozenset[str] | None:
+    """Return the top-level fields that a valid pipeline may change, or None if it may change any."""
+    paths: list[str] = []
+    for stage in spec:
+        ((name, argument),) = stage.items()
+        if name not in ("$set", "$addFields", "$unset"):
+            return None
+        paths += [argument] if isinstance(argument, str) else argument
+    return frozenset([path.partition(".")[0] for path in paths])
 
 
 def _check_stages(spec: list[JsonValue], pointer: str, refused: frozenset[str]) -> None:

@@ -33,6 +33,7 @@ from raftdoc.query.context import EvaluationContext
 from raftdoc.query.filters.allowance import value_count
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.filters.portable import is_portable
+from raftdoc.query.plans.inline_cost import can_run_inline
 from raftdoc.query.spec_size import LONG_QUERY_LIMITS, PORTABLE_QUERY_LIMITS, SizeLimits, SpecSizeBudget
 from raftdoc.query.updates.arrays import (
     has_decimal_option,
@@ -56,7 +57,7 @@ from raftdoc.query.updates.paths import (
     check_all_filters_used,
     parse_array_filters,
 )
-from raftdoc.query.updates.pipeline import parse_update_pipeline, run_update_pipeline
+from raftdoc.query.updates.pipeline import find_written_fields, parse_update_pipeline, run_update_pipeline
 from raftdoc.query.updates.shapes import Operand, prepare_shape
 from raftdoc.query.updates.tree import (
     DOLLAR_PREFIXED_FIELD_CODE,
@@ -86,6 +87,7 @@ class Update:
         "_content",
         "_level",
         "_operands",
+        "is_brief_pipeline",
         "is_portable",
         "is_replacement",
         "paths",
@@ -113,6 +115,8 @@ class Update:
         """
         self._level = level
         self.is_replacement = isinstance(content, dict)
+        self.is_brief_pipeline = False
+        """Whether it is a pipeline that is cheap enough for the event loop, on a document of ordinary size."""
         self.is_portable = portable
         """Whether it may run inside apply."""
         self.reads_time = has_current_date or not portable
@@ -196,7 +200,11 @@ def parse_update(
     beside = pointer.rpartition("/")[0] + "/array_filters"
     if isinstance(spec, list):
         _check_no_array_filters(array_filters, beside, "a pipeline")
-        return Update(parse_update_pipeline(spec, pointer, collation=collation), portable=False)
+        update = Update(parse_update_pipeline(spec, pointer, collation=collation), portable=False)
+        # Each further stage can multiply the size of the document.
+        update.is_brief_pipeline = len(spec) == 1 and can_run_inline(spec)
+        update.written_fields = find_written_fields(spec)
+        return update
     if not isinstance(spec, dict):
         detail = f"an update must be an object of operators, a document, or a pipeline, not {format_for_message(spec)}"
         raise InvalidQuery(detail, pointer=pointer, mongo_code=FAILED_TO_PARSE)
