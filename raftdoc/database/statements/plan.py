@@ -291,13 +291,14 @@ class UpdatePlan:
         if self.only_id_key is None:
             self._parse_selection(collation if spec.named is None else None)
         self._update: Update | None = None
+        self._is_brief_pipeline = False
         self.written_fields: Set[str] | None = None
         """The top-level fields that the change may write, or None if it may write any."""
         self.estimated_growth_bytes = 0
         """The approximate number of bytes by which a document may grow: the size of the update."""
         if not spec.is_delete:
             text = encode_json(spec.update)
-            self._update = _parse_update(spec, text, collation)
+            self._update, self._is_brief_pipeline = _parse_update(spec, text, collation)
             self.written_fields, self.estimated_growth_bytes = self._update.written_fields, len(text)
             if spec.multi and self._update.is_replacement:
                 detail = (
@@ -372,7 +373,7 @@ class UpdatePlan:
     @property
     def is_change_cheap(self) -> bool:
         """Like `is_filter_cheap`, for the change."""
-        return self.runs_in_state_machine or (self._update is not None and self._update.is_brief_pipeline)
+        return self.runs_in_state_machine or self._is_brief_pipeline
 
     @property
     def is_entirely_cheap(self) -> bool:
@@ -732,15 +733,20 @@ def _parse_frame(
     return sort, bool(reading.metadata_read_count), projection
 
 
-def _parse_update(spec: UpdateSpec, text: bytes, collation: Collation | None) -> Update:
-    is_pipeline = isinstance(spec.update, list)
-    if collation is None and not is_pipeline:
-        return parse_encoded_update(spec.update, text, spec.array_filters)
-    slot = find_frame_slot("update", spec.update, spec.array_filters, spec.collation) if is_pipeline else None
+def _parse_update(spec: UpdateSpec, text: bytes, collation: Collation | None) -> tuple[Update, bool]:
+    """Return the update, and whether it is a pipeline that is cheap enough for the event loop."""
+    stages = spec.update if isinstance(spec.update, list) else None
+    if collation is None and stages is None:
+        return parse_encoded_update(spec.update, text, spec.array_filters), False
+    slot = None if stages is None else find_frame_slot("update", stages, spec.array_filters, spec.collation)
     slot = slot or CacheSlot()
-    slot.entry = slot.entry or parse_update(spec.update, spec.array_filters, "/update", collation=collation)
-    update: Update = slot.entry
-    return update
+    # Each further stage of a pipeline can multiply the size of the document.
+    parsed: tuple[Update, bool] = slot.entry or (
+        parse_update(spec.update, spec.array_filters, "/update", collation=collation),
+        stages is not None and len(stages) == 1 and can_run_inline(stages),
+    )
+    slot.entry = parsed
+    return parsed
 
 
 def _extract_only_id_key(spec: UpdateSpec) -> bytes | None:

@@ -33,7 +33,6 @@ from raftdoc.query.context import EvaluationContext
 from raftdoc.query.filters.allowance import value_count
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.filters.portable import is_portable
-from raftdoc.query.plans.inline_cost import can_run_inline
 from raftdoc.query.spec_size import LONG_QUERY_LIMITS, PORTABLE_QUERY_LIMITS, SizeLimits, SpecSizeBudget
 from raftdoc.query.updates.arrays import (
     has_decimal_option,
@@ -87,7 +86,6 @@ class Update:
         "_content",
         "_level",
         "_operands",
-        "is_brief_pipeline",
         "is_portable",
         "is_replacement",
         "paths",
@@ -115,8 +113,6 @@ class Update:
         """
         self._level = level
         self.is_replacement = isinstance(content, dict)
-        self.is_brief_pipeline = False
-        """Whether it is a pipeline that is cheap enough for the event loop, on a document of ordinary size."""
         self.is_portable = portable
         """Whether it may run inside apply."""
         self.reads_time = has_current_date or not portable
@@ -201,8 +197,6 @@ def parse_update(
     if isinstance(spec, list):
         _check_no_array_filters(array_filters, beside, "a pipeline")
         update = Update(parse_update_pipeline(spec, pointer, collation=collation), portable=False)
-        # Each further stage can multiply the size of the document.
-        update.is_brief_pipeline = len(spec) == 1 and can_run_inline(spec)
         update.written_fields = find_written_fields(spec)
         return update
     if not isinstance(spec, dict):

@@ -188,7 +188,6 @@ def _try_update_scalar_entries(
         return False
     if summary.has_arrays and not (old and new and can_skip_indexes(collection.indexes, [new])):
         return False
-    staged.charge_effort(byte_count // PARSED_BYTES_PER_US + INDEX_ENTRY_EFFORT * len(collection.indexes))
     before, after = old and orjson.loads(old[BODY_OFFSET:]), new and orjson.loads(new)
     changed = find_changed_fields(summary.all_covered_fields, before, after) if before and after else None
     replacements = []
@@ -206,6 +205,7 @@ def _try_update_scalar_entries(
             return False
         if made != removed:
             replacements.append((index, removed, made))
+    staged.charge_effort(byte_count // PARSED_BYTES_PER_US + 2 * INDEX_ENTRY_EFFORT * len(replacements))
     for index, removed, made in replacements:
         staged.work_keys += index.replace_entry(staged.changes, id_key, removed, made)
     return True
