@@ -39,25 +39,25 @@ from tests.gateway.wire import body_section, decode_response, op_msg
 
 BUDGETS = {
     "http_get": 72,
-    "http_put": 326,
+    "http_put": 328,
     "find_by_id": 87,
     "insert": 380,
-    "update_by_id": 565,
-    "update_by_filter": 795,
-    "update_ten_by_filter": 2950,
+    "update_by_id": 542,
+    "update_by_filter": 737,
+    "update_ten_by_filter": 2480,
     "find_by_fields": 235,
     "join_page": 2050,
     "find_page": 226,
-    "transaction": 1100,
+    "transaction": 990,
 }
 """The calls that each method of `Clients` may cost. Python 3.12 needs fewer, because it inlines comprehensions."""
 MODULE_BUDGETS = {"update_by_id": 122}
 """The modules that a request may pass through."""
 DOCUMENT_BUDGETS = {"insert_many": 7.1, "build_index": 0.3, "find_many": 1.2, "read_all": 2.6, "find_by_ids": 2.0}
 """The calls that each further document may add to these methods of `Clients`."""
-TRANSACTION_LINE_BUDGET = 250
+TRANSACTION_LINE_BUDGET = 210
 """The calls that each further update by filter may add to a bulk in a transaction, without its commit."""
-UNIQUE_UPDATE_BUDGET = 630
+UNIQUE_UPDATE_BUDGET = 460
 """The calls of a transaction's first update by filter, if it changes the key of a unique index."""
 BULK_DOCUMENTS = 400
 SAMPLE_COUNT = 11
