@@ -8,12 +8,15 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
 
 from raftdoc.document import encode_json
 from raftdoc.errors import InvalidQuery
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.projections.projection import parse_projection
+from tests.document.values import scalars
 
 DOCUMENT: dict[str, Any] = {
     "_id": 1,
@@ -192,6 +195,32 @@ def test_slice_combined_with_elem_match_keeps_every_other_field() -> None:
 def test_stored_documents_are_projected_together_as_they_are_alone(spec: Any) -> None:
     stored = encode_json(DOCUMENT)
     assert parse_projection(spec, "").apply_to_each([stored] * 2) == [encode_json(project(spec))] * 2
+
+
+NAMES = st.sampled_from(["a", "b", "_id", "é", '"\n\x1f\x7f'])
+VALUES = st.recursive(scalars, lambda inner: st.lists(inner, max_size=2) | st.dictionaries(NAMES, inner), max_leaves=5)
+
+
+@example([{"a": [{"b": 1, "a": 2}, {}]}, {"a": {"b": [1]}}], [["a", "b"]], 1)
+@example([{"a": [{"$date": "2024-01-01T00:00:00Z"}]}], [["a", "b"]], 1)
+@given(
+    st.lists(st.dictionaries(NAMES, VALUES), min_size=1, max_size=2),
+    st.lists(st.lists(NAMES, min_size=1, max_size=3), min_size=1, max_size=3),
+    st.sampled_from([0, 1]),
+)
+def test_copied_fields_equal_selected_fields(documents: list[Any], paths: list[list[str]], flag: int) -> None:
+    shortest = [path for path in paths if not any(path[:length] in paths for length in range(len(path)))]
+    projection = parse_projection(dict.fromkeys(map(".".join, shortest), flag), "")
+    expected = [encode_json(projection.apply(each, None, EvaluationContext())) for each in documents]
+    assert projection.apply_to_each([*map(encode_json, documents)] * 4) == expected * 4
+
+
+@pytest.mark.parametrize("spec", [{"parts.n": 1, "made": 1}, {"made": 0}], ids=str)
+def test_a_projection_that_only_selects_runs_no_python_code_for_an_element(spec: Any) -> None:
+    projection = parse_projection(spec, "")
+    short, long = ([encode_json(DOCUMENT | {"parts": [{"n": 1, "m": 2}] * count})] * 4 for count in (1, 50))
+    projection.apply_to_each(short)
+    assert count_calls(lambda: projection.apply_to_each(long)) == count_calls(lambda: projection.apply_to_each(short))
 
 
 def test_elem_match_fields_come_after_included_fields_like_computed_ones() -> None:

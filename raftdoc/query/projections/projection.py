@@ -9,16 +9,20 @@ the order of the projection. The document itself never changes, but the result m
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, NamedTuple
-
-import orjson
 
 from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES, decode_around_bulky_fields
 from raftdoc.document.json_writer import encode_each
 from raftdoc.document.member_search import decode_named_fields
-from raftdoc.document.members import DECODED_TOGETHER_MIN, build_fields_decoder, can_build_decoder
+from raftdoc.document.members import (
+    DECODED_TOGETHER_MIN,
+    can_build_decoder,
+    choose_fields_decoder,
+    copy_without_fields,
+    try_copy_paths,
+)
 from raftdoc.document.path import MISSING, Path, ValueOrMissing
 from raftdoc.document.tagged import tag_of
 from raftdoc.document.value import JsonValue
@@ -75,11 +79,14 @@ class _PositionalElement(NamedTuple):
 
 class Projection:
     __slots__ = (
+        "_copied_paths",
+        "_dropped_fields",
         "_fields_read",
         "_is_flat",
         "_last",
         "_pointer",
         "_positional",
+        "_projected_count",
         "_root",
         "_select",
         "included_paths",
@@ -113,6 +120,14 @@ class Projection:
         included = tuple([path for path, leaf in root.leaves() if isinstance(leaf, IncludeLeaf)])
         self.included_paths = included if is_whole else None
         """The included paths if the projection only includes whole fields, and None otherwise."""
+        can_copy = is_whole and can_build_decoder([name for path in included for name in path])
+        self._copied_paths = included if can_copy else ()
+        """The included paths if their values can be copied without being decoded."""
+        dropped = {name for name, member in root.members.items() if isinstance(member, ExcludeLeaf)}
+        self._dropped_fields = dropped if mode == "exclude" and self._is_flat else None
+        """The excluded fields if the projection only excludes top-level fields, and None otherwise."""
+        self._projected_count = 0
+        """The number of documents given to `apply_to_each`, by all requests that share this projection."""
 
     @property
     def is_identity(self) -> bool:
@@ -171,13 +186,13 @@ class Projection:
 
     def apply_to_each(self, bodies: list[bytes]) -> list[bytes]:
         """Project short stored documents, and return their JSON, which is no longer. `may_raise` must be false."""
-        names = self._fields_read
-        if names is None or len(bodies) < DECODED_TOGETHER_MIN or not can_build_decoder(names):
-            selected: Iterable[Document] = map(self._select, map(orjson.loads, bodies))
-        else:
-            decoded = build_fields_decoder(names)(b"\n".join(bodies))
-            # The decoder has already dropped all other top-level fields.
-            selected = decoded if self._is_flat else map(self._select, decoded)
+        if self._dropped_fields is not None:
+            return copy_without_fields(bodies, self._dropped_fields)
+        self._projected_count += len(bodies)
+        has_decoder = self._projected_count >= DECODED_TOGETHER_MIN
+        if has_decoder and self._copied_paths and (copied := try_copy_paths(bodies, self._copied_paths)) is not None:
+            return copied
+        selected = map(self._select, choose_fields_decoder(self._fields_read if has_decoder else None)(bodies))
         return encode_each(map(self._move_to_end, selected) if self._last else selected)
 
     def included_fields(self) -> frozenset[str] | None:
