@@ -12,6 +12,8 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import repeat
+from operator import add
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 import msgpack
@@ -459,9 +461,10 @@ def digest_of(key: bytes, value: bytes) -> int:
     return share
 
 
-def digest_of_all(keys: Iterable[bytes], values: Iterable[bytes]) -> int:
-    """Return the sum of `digest_of` over pairs."""
-    return sum([xxh3_128_intdigest(key[KEY_SCOPE_BYTES:] + value) for key, value in zip(keys, values, strict=True)])
+def digest_of_all(keys: Iterable[bytes], values: Iterable[bytes], prefix: bytes = b"") -> int:
+    """Return the sum of `digest_of` over pairs. If `prefix` is given, the keys are stored after it."""
+    hashed = map(add, repeat(prefix[KEY_SCOPE_BYTES:]), keys) if prefix else [key[KEY_SCOPE_BYTES:] for key in keys]
+    return sum(map(xxh3_128_intdigest, map(add, hashed, values)))
 
 
 def state_format(level: int) -> int:

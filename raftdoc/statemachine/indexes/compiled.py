@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from datetime import datetime, timedelta
+from datetime import UTC, datetime
 from functools import lru_cache
 from typing import Any, Final
 
@@ -29,12 +29,16 @@ from raftdoc.statemachine.indexes.records import KEY_LENGTH, CollectionIndex
 
 PATH_COMPONENTS_MAX: Final = 64
 """An index with more path components in total is not compiled, which keeps a compilation below about 10 ms."""
+CHARGED_ELEMENTS_MIN: Final = 256
+"""Short arrays are charged together once they have this many elements, because a charge costs half an entry."""
 
 _ENCODE_FIELD: Final = (
     r'if kind is str and "\0" not in value# and "\1" not in value#:',
     r'    key#, is_lossy# = f"\x30{value#}\0".encode(), False',
     f'elif kind is dict and len(value#) == 1 and type(text := value#.get("{DATE_TAG}")) is str and text[19::4] in UTC:',
-    f"    key#, is_lossy# = pack_date({KEY_DATE}, (parse_time(text[:-1]) - EPOCH) // MS + (1 << 63)), True",
+    "    passed = parse_time(text) - EPOCH",
+    "    ms = passed.days * 86_400_000 + passed.seconds * 1000 + passed.microseconds // 1000",
+    f"    key#, is_lossy# = pack_date({KEY_DATE}, ms + (1 << 63)), True",
     f'elif kind is dict and len(value#) == 1 and "{OBJECT_ID_TAG}" in value#:',
     f'    key#, is_lossy# = parse_hex("68" + value#["{OBJECT_ID_TAG}"]), True',
     "elif (kind is int or kind is float) and 0 < value# <= 1 << 53:",
@@ -54,8 +58,8 @@ _NAMESPACE: Final = {
     "EMPTY_ARRAY": EMPTY_ARRAY,
     "NULL_KEY": ascending_field_key(MISSING),
     "INVERSION": BYTE_INVERSION_TABLE,
-    "EPOCH": datetime(1970, 1, 1),
-    "MS": timedelta(milliseconds=1),
+    "EPOCH": datetime(1970, 1, 1, tzinfo=UTC),
+    "LENGTHS": [*map(KEY_LENGTH.pack, range(SHORT_KEY_BYTES + 1))],
     "UTC": ("Z", ".Z"),
     "ascending_field_key": ascending_field_key,
     "encode_json": encode_json,
@@ -92,7 +96,7 @@ def compute_entries(
 ) -> tuple[ComputedEntries, Sequence[int]]:
     """Return the documents' index entries, and the positions of the documents that need the general `KeyMaker`.
 
-    `charge` is called with a number of entries before they are computed. It may raise to abort the work.
+    `charge` is called with a number of entries before most of them are computed. It may raise to abort the work.
     """
     made, definition, maker = ComputedEntries(), index.definition, index.maker
     left: Sequence[int] = range(len(documents))
@@ -153,15 +157,24 @@ def _compile(
             *[f"array = array.get(name{in_array[0]}_{at}) if type(array) is dict else None" for at in range(depth)],
             f"if type(array) is not list or len(array) > {SMALL_ENTRIES_MAX}:",
             *indent(skip),
-            "charge(len(array))",
+            f"if (uncharged := uncharged + len(array)) >= {CHARGED_ELEMENTS_MIN}:",
+            *indent(["charge(uncharged)", "uncharged = 0"]),
             # If several elements have the same key, the first one is stored, as in the key maker.
             "for element in array or [EMPTY_ARRAY]:",
             *indent([*element, *entry, "entries.setdefault(key, value)"]),
-            "else: made.add(entries)",
+            "else:",
+            *indent(["(several if len(entries) > 1 else single).update(entries)", "count += len(entries)"]),
         ]
     else:
-        body += [*entry, "made.single[key] = value", "made.count += 1"]
-    lines = ["skipped = []", "for at in positions:", *indent(body), "return skipped"]
+        body += [*entry, "single[key] = value", "count += 1"]
+    lines = [
+        "single, several, skipped, count, uncharged = made.single, made.several, [], 0, 0",
+        "for at in positions:",
+        *indent(body),
+        "if uncharged: charge(uncharged)",
+        "made.count += count",
+        "return skipped",
+    ]
     names = {f"name{number}_{at}": name for number in numbers for at, name in enumerate(paths[number])}
     header = "def add_entries(made, prefix, id_keys, documents, positions, charge):"
     return compile_function([header, *indent(lines)], _NAMESPACE | names)
@@ -195,10 +208,10 @@ def _generate_entry(numbers: range, on_long_key: list[str], *, is_sparse: bool, 
     return [
         *([f"if {join(' and ', 'value# is MISSING')}: continue"] if is_sparse else []),
         f"value_key = {join(' + ', 'key#')}",
-        f"if len(value_key) > {SHORT_KEY_BYTES}:",
+        f"if (length := len(value_key)) > {SHORT_KEY_BYTES}:",
         *indent(on_long_key),
         "key, value = prefix + value_key, pack_length(len(id_key)) + id_key"
         if is_unique
-        else "key, value = prefix + value_key + id_key, pack_length(len(value_key))",
+        else "key, value = prefix + value_key + id_key, LENGTHS[length]",
         f"if {join(' or ', 'is_lossy#')}: value += encode_json(({exact}))",
     ]

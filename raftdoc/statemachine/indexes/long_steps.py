@@ -10,20 +10,25 @@ their own. Either way they store the same bytes.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from itertools import islice, repeat
-from operator import add, itemgetter
-from typing import NamedTuple
+from operator import add
+from typing import Final, NamedTuple
 
 from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES, weigh_document
 from raftdoc.levels import Feature
-from raftdoc.limits import INDEX_LONG_STEP_DOCUMENTS_MAX, INDEX_STEP_BYTES_MAX, PIECE_BYTES
+from raftdoc.limits import INDEX_LONG_STEP_DOCUMENTS_MAX, INDEX_STEP_BYTES_MAX, KIB, PIECE_BYTES
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection, strip_headers
 from raftdoc.statemachine.effort import STORED_ENTRY_EFFORT
 from raftdoc.statemachine.indexes.batches import NARROW_BYTES_DIVISOR, compute_step_batch
 from raftdoc.statemachine.indexes.reads import IndexBuild, scale_step_documents
 from raftdoc.statemachine.indexes.records import CollectionIndex, measure_entries
 from raftdoc.statemachine.staging import DIGEST_BYTES, DIGEST_MASK, StagedWrites, digest_of_all
+from raftdoc.storage.engine import KeyValueBatch
 from raftdoc.storage.keyspace import prefix_stop
+
+BATCH_BYTES: Final = 48 * KIB
+"""The leader decodes this many bytes of a step's documents at a time, so that their objects stay in the CPU's cache."""
 
 
 class StepEntries(NamedTuple):
@@ -57,50 +62,56 @@ class LongStep:
         # Safety: take the digest and open the scan together. A scan sees the state at its creation, so the two agree.
         self._digest = collection.digest.to_bytes(DIGEST_BYTES)
         self._scan = staged.engine.scan(self._prefix + build.built_to, prefix_stop(self._prefix))
+        self._stop: bytes | None = None
 
     def compute(self, level: int) -> tuple[bytes | None, StepEntries | None]:
         """Return the id key at which the step ends (None at the end of the collection), and the step's entries.
 
         The entries are None if each replica must compute them itself when it applies the step.
         """
-        id_keys, bodies, stop = self._read_documents()
-        index = self._index
-        if level < Feature.PRECOMPUTED_STEPS or index.definition.prepare_unique:
-            return stop, None
-        batch = compute_step_batch(self._staged, index, id_keys, bodies)
-        if batch is None or measure_entries(batch.entries) > PIECE_BYTES:
-            return stop, None
-        keys = sorted(batch.entries)
-        values = [*map(batch.entries.__getitem__, keys)]
-        digest = digest_of_all(map(add, repeat(self._index_prefix), keys), values) & DIGEST_MASK
-        return stop, StepEntries(
-            self._digest,
-            len(bodies),
-            keys,
-            values,
-            digest.to_bytes(DIGEST_BYTES),
-            batch.room_bytes,
-            batch.multikey_paths,
-        )
+        index, id_start, document_count, room_bytes = self._index, len(self._prefix), 0, 0
+        is_computed = level >= Feature.PRECOMPUTED_STEPS and not index.definition.prepare_unique
+        entries: dict[bytes, bytes] = {}
+        for keys, values in self._iter_batches():
+            if not is_computed:
+                continue
+            id_keys, count_before = [key[id_start:] for key in keys], len(entries)
+            batch = compute_step_batch(self._staged, index, id_keys, strip_headers(values))
+            if batch is not None:
+                entries |= batch.entries
+                index.record_multikey_paths(batch.multikey_paths)
+                document_count, room_bytes = document_count + len(keys), room_bytes + batch.room_bytes
+            # In a unique index, documents of different batches may have the same key.
+            is_computed = batch is not None and len(entries) == count_before + len(batch.entries)
+        if not is_computed or measure_entries(entries) > PIECE_BYTES:
+            return self._stop, None
+        keys = sorted(entries)
+        values = [*map(entries.__getitem__, keys)]
+        digest = (digest_of_all(keys, values, self._index_prefix) & DIGEST_MASK).to_bytes(DIGEST_BYTES)
+        multikey_paths = index.definition.multikey_paths
+        return self._stop, StepEntries(self._digest, document_count, keys, values, digest, room_bytes, multikey_paths)
 
-    def _read_documents(self) -> tuple[list[bytes], list[bytes], bytes | None]:
-        """Return the id keys and the bodies of the step's documents, and the id key of the next document."""
+    def _iter_batches(self) -> Iterator[KeyValueBatch]:
+        """Yield the step's stored documents in batches, and set `_stop` if another document follows them."""
         keys: list[bytes] = []
         values: list[bytes] = []
-        names, stop = self._index.maker.source_fields, None
-        bytes_left = NARROW_BYTES_DIVISOR * INDEX_STEP_BYTES_MAX
-        for key, value in islice(self._scan, self._documents_max + 1):
+        names, bytes_left = self._index.maker.source_fields, NARROW_BYTES_DIVISOR * INDEX_STEP_BYTES_MAX
+        batch_end = max(0, bytes_left - BATCH_BYTES)
+        for key, value in islice(self._scan, self._documents_max):
             if (size := len(value)) > WIDE_DOCUMENT_BYTES:
                 weight = size if names is None else weigh_document(value[DOCUMENT_HEADER.size :], names)
                 size = NARROW_BYTES_DIVISOR * weight
+            if (bytes_left := bytes_left - size) < batch_end and keys:
+                if bytes_left < 0:
+                    self._stop = key[len(self._prefix) :]
+                    break
+                yield keys, values
+                keys, values, batch_end = [], [], max(0, bytes_left - BATCH_BYTES)
             keys.append(key)
             values.append(value)
-            if (bytes_left := bytes_left - size) < 0 and len(keys) > 1:
-                break
-        id_keys = [*map(itemgetter(slice(len(self._prefix), None)), keys)]
-        if len(keys) > (1 if bytes_left < 0 else self._documents_max):
-            stop, _ = id_keys.pop(), values.pop()
-        return id_keys, strip_headers(values), stop
+        else:
+            self._stop = next((key[len(self._prefix) :] for key, _ in self._scan), None)
+        yield keys, values
 
 
 def try_store_step_entries(

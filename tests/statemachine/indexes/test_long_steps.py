@@ -116,3 +116,14 @@ def test_long_step_is_larger_unless_the_index_reads_a_wide_document(
     (build,) = runner.machine.index_work.index_builds()
     short_stop = runner.machine.index_work.find_step_end(build, documents_max=60, bytes_max=bytes_max)
     assert (decode(encode_long_step(runner)).stop > short_stop) == is_long
+
+
+@pytest.mark.parametrize(("field", "has_entries"), [("n", True), ("last", False)])
+def test_step_has_no_entries_if_its_batches_share_a_unique_key(
+    monkeypatch: pytest.MonkeyPatch, field: str, has_entries: bool
+) -> None:
+    runner = start_build(DOCUMENTS, {"fields": {field: 1, "tags": 1} if has_entries else {field: 1}, "unique": True})
+    whole = encode_long_step(runner)
+    monkeypatch.setattr(long_steps, "BATCH_BYTES", 1)
+    assert encode_long_step(runner) == whole
+    assert (decode(whole).entries is not None) == has_entries
