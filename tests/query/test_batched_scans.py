@@ -173,3 +173,34 @@ def test_a_loop_is_compiled_only_after_its_form_has_tested_many_documents(monkey
     for number in range(1, selector.TESTED_BEFORE_COMPILING + 2):
         assert parse_filter({"a": number}).bind_stored(None).select([b'{"a":%d}' % number])[0] == [0]
         assert len(compiled) == (number >= selector.TESTED_BEFORE_COMPILING)
+
+
+JOIN = {"from": "c", "as": "same"}
+SAME_RANK = {"$match": {"$expr": {"$eq": ["$rank", "$$rank"]}}}
+
+
+@pytest.mark.parametrize("filter_", FILTERS)
+@pytest.mark.parametrize(
+    "stage",
+    [
+        {"$group": {"_id": "$odd", "ids": {"$push": "$_id"}}},
+        {"$lookup": JOIN | {"localField": "rank", "foreignField": "_id"}},
+        {"$lookup": JOIN | {"let": {"rank": "$rank"}, "pipeline": [SAME_RANK, {"$skip": 5}, {"$limit": 2}]}},
+    ],
+    ids=["group", "join", "seek"],
+)
+def test_passing_batches_to_stages_changes_no_result_and_no_count(
+    monkeypatch: pytest.MonkeyPatch, filter_: Any, stage: Any
+) -> None:
+    documents = [{"_id": number, "odd": number % 2 == 1, "rank": number % 9, "text": ""} for number in range(80)]
+    documents[51]["text"] = "x" * WIDE_DOCUMENT_BYTES
+    database = InProcessDatabase()
+    database.insert("c", documents)
+    database.add_index("c", {"fields": {"rank": 1}})
+    for sort, skip, limit in product(({"_id": -1}, {"rank": 1}), (0, 3), (2, 40, 100)):
+        body = {"pipeline": [{"$match": filter_}, {"$sort": sort}, {"$skip": skip}, {"$limit": limit}, stage]}
+        query = READ_KINDS["aggregate"][0](body).query
+        with monkeypatch.context() as patch:
+            match_one_by_one(patch)
+            expected = database.read("aggregate", query, body, "c", EvaluationContext())
+        assert database.read("aggregate", query, body, "c", EvaluationContext()) == expected, body

@@ -14,6 +14,7 @@
     count         the number of documents
     distinct      the distinct values at a path
     head          the first stages of a pipeline, as a query; `group_ends` and `sample` are its fast paths
+    buffer        passes the head's documents to the later stages in batches
     by_index      the documents that a join needs
     prefixes      the documents that a read with a limit depends on, as a filter
     paging        results that are computed once and read in pages

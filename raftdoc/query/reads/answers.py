@@ -33,6 +33,7 @@ from raftdoc.query.plans.position_token import CursorPosition
 from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.advice import recommend_index
+from raftdoc.query.reads.buffer import DocumentBuffer
 from raftdoc.query.reads.by_index import IndexedJoinFinder
 from raftdoc.query.reads.count import execute_count
 from raftdoc.query.reads.distinct import execute_distinct
@@ -242,8 +243,9 @@ def make_aggregate_work(query: AggregateQuery, paging: Paging | None = None) -> 
         if type(run) is PipelineHeadRun and query.head is not None and query.head.is_find:
             documents = run.run_as_find()
         else:
-            rows, rest = run.output()
-            documents = rest.run(decode_rows(rows, rest), context) if rest.stages else rows
+            buffer = DocumentBuffer()
+            rows, rest = run.output(buffer) if type(run) is PipelineHeadRun else run.output()
+            documents = rest.run(decode_rows(rows, rest, buffer), context) if rest.stages else rows
             write = encode_result if rest.stages else MatchedRow.to_json
         return build_paged_result(
             documents, lambda: ReadStats.from_counters(run.plan, run.counters), paging, context.budget, write

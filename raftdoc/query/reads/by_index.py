@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import chain
 from typing import Final
@@ -31,6 +31,7 @@ from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.plans.restrictions import FilterRestrictions
 from raftdoc.query.reader import DocumentReader, IndexEntry
+from raftdoc.query.reads.buffer import PAUSE, DocumentBuffer
 from raftdoc.query.reads.head import PipelineHead, PipelineHeadRun, split_pipeline_head
 from raftdoc.query.reads.search_inputs import needs_search_inputs, run_with_search_inputs
 from raftdoc.query.reads.selection import Selection
@@ -38,7 +39,7 @@ from raftdoc.query.sort import NATURAL, parse_sort
 from raftdoc.query.stages.group import GroupStage
 from raftdoc.query.stages.join_source import TABLE_BYTES_MAX
 from raftdoc.query.stages.plain import Count
-from raftdoc.query.stages.stage import DocumentStream, JoinEquality, JoinSeek, RunnablePipeline
+from raftdoc.query.stages.stage import Document, DocumentStream, JoinEquality, JoinSeek, RunnablePipeline
 
 SCAN_THRESHOLD_DIVISOR: Final = 16
 """A run counts as a scan if it examines at least 1/SCAN_THRESHOLD_DIVISOR of the collection."""
@@ -131,8 +132,7 @@ class IndexedJoinFinder:
         if rest.stages and isinstance(rest.stages[0], Count | GroupStage):
             # Leave `$count` and `$group` to the ordinary planner, which may answer them without reading documents.
             return None
-        head = head.with_condition(Compare(path, "$eq", value))
-        head.rest = _EMPTY_HEAD.rest
+        head = head.with_condition(Compare(path, "$eq", value)).with_rest(_EMPTY_HEAD.rest)
         run = PipelineHeadRun(head, _UNRESTRICTED_SELECTION, self._reader, context, is_join=True)
         plan = run.counters.plan = run.plan
         if run.plans.search is not None or (ranges_for := _build_range_function(plan, path, value)) is None:
@@ -145,11 +145,13 @@ class IndexedJoinFinder:
                 yield None
 
         def find(values: Iterable[JsonValue]) -> DocumentStream:
-            plans = map(plan.with_ranges, map(ranges_for, values))
+            plans, buffer = map(plan.with_ranges, map(ranges_for, values)), DocumentBuffer()
             if plan.needs_predicate or plan.sort == "memory":
-                return self._decode_rows(run_each(plans), run, context)
-            chunks = _read_first_entries(plans, head.skip, run.wanted.row_count, self._reader, run.counters)
-            return self._decode_rows(fetch_matching_rows(chunks, plan, self._reader, None, run.counters), run, context)
+                rows = run_each(plans)
+            else:
+                chunks = _read_first_entries(plans, head.skip, run.wanted.row_count, self._reader, run.counters)
+                rows = fetch_matching_rows(chunks, plan, self._reader, None, run.counters, sink=buffer)
+            return chain.from_iterable(self._decode_batches(rows, buffer, run))
 
         return JoinSeek(find, rest)
 
@@ -176,24 +178,25 @@ class IndexedJoinFinder:
         run = PipelineHeadRun(head, _UNRESTRICTED_SELECTION, self._reader, context, is_join=True)
         # The plan that is reported for a request is the one for its own collection.
         run.counters.plan = run.plan
-        rows, rest = run.output()
-        documents = self._decode_rows(rows, run, context)
+        rows, rest = run.output(buffer := DocumentBuffer())
+        documents = chain.from_iterable(self._decode_batches(rows, buffer, run))
         return rest.run(documents, context) if rest.stages else documents
 
-    def _decode_rows(self, rows: Rows, run: PipelineHeadRun, context: EvaluationContext) -> DocumentStream:
-        budget = context.budget
+    def _decode_batches(
+        self, rows: Rows, buffer: DocumentBuffer, run: PipelineHeadRun
+    ) -> Iterator[Sequence[Document | None]]:
+        budget = run.counters.budget
         if run.plan.index_name is not None:
             budget.joined_by.add((self._reader.epoch, run.plan.index_name))
-        for row in rows:
-            if row is None:
-                yield None
-                continue
-            # Count only documents that the user may see, because the count appears in the response.
-            budget.joined_count += 1
-            budget.joined_bytes += len(row.body or b"")
-            if budget.on_loop and budget.joined_bytes > JOINED_BYTES_MAX:
-                yield from budget.leave_event_loop()
-            yield row.decode_document()
+        for batch in buffer.decode_batches(rows):
+            if batch is not PAUSE:
+                # Count only documents that the user may see, because the count appears in the response.
+                budget.joined_count += len(batch)
+                budget.joined_bytes, buffer.byte_count = budget.joined_bytes + buffer.byte_count, 0
+                if budget.on_loop and budget.joined_bytes > JOINED_BYTES_MAX:
+                    budget.on_loop = False
+                    yield PAUSE
+            yield batch
         counters = run.counters
         self._examined += counters.documents_examined
         examined = max(counters.documents_examined, counters.keys_examined)

@@ -10,7 +10,8 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Final
+from itertools import chain
+from typing import Final, NamedTuple
 
 from raftdoc.limits import INTEGER_MAX
 from raftdoc.query.aggregate import Pipeline
@@ -24,6 +25,7 @@ from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.position_token import CursorPosition
 from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.reader import DocumentReader
+from raftdoc.query.reads.buffer import DocumentBuffer
 from raftdoc.query.reads.columnar import ColumnarScan
 from raftdoc.query.reads.count import count_matches
 from raftdoc.query.reads.find import FindQuery, PageBuilder
@@ -50,6 +52,21 @@ from raftdoc.query.stages.stage import DocumentStream, Stage
 _NO_POSITION: Final = CursorPosition("p", 0, b"", b"")
 
 
+class _InputNeeds(NamedTuple):
+    """What the stages after a head need from it. This is decided once for a prepared pipeline."""
+
+    counting: tuple[Document, list[str]] | None = None
+    """The result of `_parse_count_only_stage` for the first of the stages."""
+    is_count_enough: bool = False
+    is_report: bool = False
+    """Whether a stage reads all of its input before it has a result, and does more than count it."""
+    may_stop_early: bool = False
+    """Whether a `$limit` may leave some of the input unread."""
+
+
+_NO_NEEDS: Final = _InputNeeds()
+
+
 @dataclass(slots=True)
 class PipelineHead:
     """Never modified. Each request creates its own, which would take longer if it were declared frozen."""
@@ -61,6 +78,8 @@ class PipelineHead:
     skip: int
     limit: int | None
     rest: Pipeline
+    needs: _InputNeeds
+    """Derived from `rest`, so change `rest` only through `with_rest`."""
 
     @property
     def stages_after_filter(self) -> tuple[Stage, ...]:
@@ -83,12 +102,17 @@ class PipelineHead:
         """Return the head of the same pipeline after a `$match` for each of these filters."""
         is_alone = len(filters) == 1 and self.filter is MATCH_ALL
         filter = filters[0] if is_alone else _combine_filters([*filters, self.filter])
-        return PipelineHead(filter, self.filter_count + len(filters), self.sort, self.skip, self.limit, self.rest)
+        filter_count = self.filter_count + len(filters)
+        return PipelineHead(filter, filter_count, self.sort, self.skip, self.limit, self.rest, self.needs)
 
     def with_condition(self, node: FilterNode) -> PipelineHead:
         """Return the head with an additional condition, which is tested first."""
         filter = Filter(node if self.filter.is_match_all else And((node, self.filter.root)))
-        return PipelineHead(filter, self.filter_count, self.sort, self.skip, self.limit, self.rest)
+        return PipelineHead(filter, self.filter_count, self.sort, self.skip, self.limit, self.rest, self.needs)
+
+    def with_rest(self, rest: Pipeline) -> PipelineHead:
+        """Return the same query, followed by other stages."""
+        return PipelineHead(self.filter, self.filter_count, self.sort, self.skip, self.limit, rest, _find_needs(rest))
 
 
 def split_pipeline_head(stages: Sequence[Stage]) -> PipelineHead:
@@ -112,7 +136,18 @@ def split_pipeline_head(stages: Sequence[Stage]) -> PipelineHead:
         else:
             break
         position += 1
-    return PipelineHead(_combine_filters(filters), filter_count, sort, skip, limit, Pipeline(tuple(stages[position:])))
+    rest = Pipeline(tuple(stages[position:]))
+    return PipelineHead(_combine_filters(filters), filter_count, sort, skip, limit, rest, _find_needs(rest))
+
+
+def _find_needs(rest: Pipeline) -> _InputNeeds:
+    if not (stages := rest.stages):
+        return _NO_NEEDS
+    counting = _parse_count_only_stage(stages[0])
+    blocking = (at for at, stage in enumerate(stages) if _is_blocking_stage(stage))
+    streaming = stages[: next(blocking, None)]
+    is_report = counting is None and len(streaming) < len(stages)
+    return _InputNeeds(counting, needs_only_count(stages), is_report, plain.Limit in map(type, streaming))
 
 
 def _combine_filters(filters: list[Filter]) -> Filter:
@@ -132,7 +167,7 @@ def _is_blocking_stage(stage: Stage) -> bool:
     return isinstance(stage, (GroupStage, BucketStage, plain.Count, SortStage, Facet))
 
 
-def _parse_count_only_stage(stage: Stage | None) -> tuple[Document, list[str]] | None:
+def _parse_count_only_stage(stage: Stage) -> tuple[Document, list[str]] | None:
     """If a stage only counts, return the constant fields of its output document and the names of its count fields."""
     if isinstance(stage, plain.Count):
         return {}, [stage.name]
@@ -174,7 +209,7 @@ class PipelineHeadRun:
         self._run: PlanExecution | None = None
         self._ends: GroupEndsSpec | None = None
         row_count = None if head.limit is None else min(head.skip + head.limit, INTEGER_MAX)
-        paths = () if head.sort is None and needs_only_count(rest) else None
+        paths = () if head.sort is None and head.needs.is_count_enough else None
         self.wanted = PlanRequirements(
             query.filter, head.sort, row_count, paths, query.hint, skip=head.skip, context=context, is_join=is_join
         )
@@ -197,7 +232,7 @@ class PipelineHeadRun:
         head, wanted = self._head, self.wanted
         if self._next is None:
             return choose_plans(self._query, self._reader, wanted, explains=explains)
-        if _parse_count_only_stage(self._next) is not None:
+        if head.needs.counting is not None:
             self.wanted = wanted._replace(sort=None, row_count=None, paths=(), skip=0, is_ordered=False)
         elif not head.skip and head.limit is None and (ends := self._find_group_ends()) is not None:
             plans = choose_plans(self._query, self._reader, wanted._replace(sort=ends.sort), explains=explains)
@@ -215,11 +250,14 @@ class PipelineHeadRun:
         is_by_insertion = follows_insertion_order(self.wanted, self._reader.insertion_order)
         return None if is_by_insertion else parse_group_ends(self._next, self._head.sort)
 
-    def output(self) -> tuple[Rows, Pipeline]:
-        """Return rows, and the stages that make the result of the whole pipeline from them."""
-        is_report = any(map(_is_blocking_stage, self._head.rest.stages)) and _parse_count_only_stage(self._next) is None
-        if not is_report or (scan := self.choose_column_scan()) is None:
-            return self._output_from_plan()
+    def output(self, buffer: DocumentBuffer | None = None) -> tuple[Rows, Pipeline]:
+        """Return rows, and the stages that make the result of the whole pipeline from them.
+
+        If there are such stages, or the run is for a join, documents may go to `buffer` instead of becoming rows. So
+        the caller must read the rows through that buffer.
+        """
+        if not self._head.needs.is_report or (scan := self.choose_column_scan()) is None:
+            return self._output_from_plan(buffer)
         return self._output_from_columns(scan), Pipeline(())
 
     def run_as_find(self) -> Iterator[bytes | None]:
@@ -237,24 +275,26 @@ class PipelineHeadRun:
         return columnar_scan_for(self.plans, self._query, self._reader, self._context, self.counters)
 
     def _output_from_columns(self, scan: ColumnarScan) -> Rows:
-        stages = self._head.stages_after_filter
+        stages, buffer = self._head.stages_after_filter, DocumentBuffer()
         if (computed := (yield from scan.columns.run_leading_stages(scan, stages))) is not None:
             rows, rest = computed.rows, Pipeline(stages[computed.stage_count :])
         elif self._head.sort is None and (chosen := (yield from scan.columns.select_rows(scan, stages))) is not None:
             rows, rest = chosen, Pipeline(stages)
         else:
-            rows, rest = self._output_from_plan()
-        for document in rest.run(decode_rows(rows, rest), self._context):
+            rows, rest = self._output_from_plan(buffer)
+        for document in rest.run(decode_rows(rows, rest, buffer), self._context):
             yield None if document is None else MatchedRow(_NO_POSITION, None, document)
 
-    def _output_from_plan(self) -> tuple[Rows, Pipeline]:
+    def _output_from_plan(self, buffer: DocumentBuffer | None = None) -> tuple[Rows, Pipeline]:
         head, stage = self._head, self._next
-        after_next = Pipeline(head.rest.stages[1:])
-        counting = _parse_count_only_stage(stage)
-        if counting is not None:
-            return self._emit_count_row(*counting), after_next
+        if head.needs.counting is not None:
+            return self._emit_count_row(*head.needs.counting), Pipeline(head.rest.stages[1:])
         if isinstance(stage, plain.Sample) and (sample := self.sample(stage.size)) is not None:
-            return sample, after_next
+            return sample, Pipeline(head.rest.stages[1:])
+        # A buffer would count documents as examined that a later `$limit` never reads.
+        if buffer is not None and not head.needs.may_stop_early and (stage is not None or self.wanted.is_join):
+            buffer.capacity = head.limit or INTEGER_MAX
+            return self.rows(RowSkipper(head.skip), buffer), head.rest
         rows = self.rows(RowSkipper(head.skip))
         return rows if head.limit is None else _limit_rows(rows, head.limit), head.rest
 
@@ -293,11 +333,9 @@ class PipelineHeadRun:
             yield MatchedRow(_NO_POSITION, None, constant | dict.fromkeys(names, count))
 
 
-def decode_rows(rows: Rows, pipeline: Pipeline) -> DocumentStream:
-    """Yield the documents of rows as the input of a pipeline, and the pauses."""
-    names = find_input_fields(pipeline.stages)
-    for row in rows:
-        yield None if row is None else row.decode_document(names)
+def decode_rows(rows: Rows, pipeline: Pipeline, buffer: DocumentBuffer) -> DocumentStream:
+    """Return the documents of rows and of their buffer as the input of a pipeline, and the pauses."""
+    return chain.from_iterable(buffer.decode_batches(rows, find_input_fields(pipeline.stages)))
 
 
 def _limit_rows(rows: Rows, count: int) -> Rows:

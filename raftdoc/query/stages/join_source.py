@@ -153,6 +153,15 @@ def _can_seek(values: Sequence[Value]) -> bool:
     return len(values) == 1 and is_ordinary_scalar(values[0])
 
 
+def _is_exact_match(table: JoinHashTable, listed: Sequence[Sequence[Value]]) -> bool:
+    """Return whether the table's matches for each of these lists of values satisfy the `$expr` equality.
+
+    The table treats null as missing and matches array elements, but the equality does neither.
+    """
+    has_filters = id(_NO_FILTER) not in map(id, listed)
+    return has_filters and not table.may_have_arrays and None not in chain.from_iterable(listed)
+
+
 def _evaluate_let(join: JoinSpec, document: Document, context: EvaluationContext) -> dict[str, Value]:
     variables = {**context.variables}
     for name, expression in join.let:
@@ -453,6 +462,8 @@ class _EqualityJoin:
 
     def _join_first(self, count: int, table: JoinHashTable | None) -> JoinedDocuments:
         pipeline = self._join.pipeline if self._seek is None else self._seek.rest
+        if table is not None and self._seek is None and (correlation := self._join.correlation) is not None:
+            pipeline = correlation.rest if _is_exact_match(table, self._values[:count]) else pipeline
         is_measured = table is not None and (pipeline is None or not pipeline.stages)
         if table is not None and is_measured and (self._seek is not None or not self._sorts_by_id):
             matches = map(table.find, self._keys[:count])
@@ -469,9 +480,7 @@ class _EqualityJoin:
             if self._seek is not None:
                 return self._seek.rest.run(found, context)
             found = sort_by_id(found, self._context) if self._sorts_by_id else found
-            # The hash table treats null as missing and matches array elements, but the `$expr` equality does neither.
-            # So test the equality again if nulls or arrays may be involved.
-            is_exact = join.correlation is not None and not table.may_have_arrays and None not in values
+            is_exact = join.correlation is not None and _is_exact_match(table, (values,))
             if is_exact not in self._bound:
                 pipeline = join.correlation.rest if join.correlation is not None and is_exact else join.pipeline
                 self._bound[is_exact] = _bind_filters(pipeline, context)

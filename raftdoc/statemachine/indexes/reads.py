@@ -15,6 +15,7 @@ from collections.abc import Iterable
 from operator import itemgetter
 from typing import Any, NamedTuple
 
+from raftdoc.document.types import KEY_STRING
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.plans.intervals import prefix_successor
 from raftdoc.query.plans.key_fields import clip_range, leading_field_keys
@@ -65,10 +66,14 @@ class IndexView:
     ) -> list[IndexEntry]:
         """Return the first entry of each combination of values in the leading fields, at most `count`."""
         offset = len(self._index.prefix)
-        pairs = snapshot.skip_scan(
-            *self._key_range(*bounds), count, lambda key: prefix_successor(leading_field_keys(key, field_count, offset))
-        )
-        return parse_entries(self._index, pairs)
+
+        def next_start(key: bytes) -> bytes:
+            if field_count == 1 and key[offset] == KEY_STRING:
+                # Fast path: the key of a string ends with its only zero byte.
+                return key[: key.index(0, offset)] + b"\1"
+            return prefix_successor(leading_field_keys(key, field_count, offset))
+
+        return parse_entries(self._index, snapshot.skip_scan(*self._key_range(*bounds), count, next_start))
 
     def estimate_count(self, engine: Engine, start: bytes = b"", stop: bytes | None = None) -> int:
         """Return the number of entries with start <= value key < stop. Small numbers are exact, others estimated."""

@@ -1,0 +1,60 @@
+"""Passes the documents that a plan finds to the stages of a pipeline in batches, without a row for each."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence, Set
+from typing import Final
+
+from raftdoc.document.members import choose_fields_decoder
+from raftdoc.limits import INTEGER_MAX
+from raftdoc.query.plans.execute import ROWS_PER_PAUSE, Document, Rows
+
+PAUSE: Final = (None,)
+"""A batch that consists of one pause."""
+
+
+class DocumentBuffer:
+    """A `DocumentSink` that holds stored documents until the plan yields its next row or pause."""
+
+    __slots__ = ("_bodies", "byte_count", "capacity", "is_closed")
+
+    def __init__(self) -> None:
+        self._bodies: list[bytes] = []
+        self.capacity = INTEGER_MAX
+        self.is_closed = False
+        self.byte_count = 0
+        """The stored size of the documents that have arrived, in batches or as rows. The caller may reset it."""
+
+    def try_add_batch(self, bodies: list[bytes]) -> bool:
+        self._bodies += bodies
+        self.byte_count += sum(map(len, bodies))
+        self.capacity -= len(bodies)
+        self.is_closed = not self.capacity
+        return True
+
+    def decode_batches(self, rows: Rows, names: Set[str] | None = None) -> Iterator[Sequence[Document | None]]:
+        """Yield the documents of the sink and of `rows` in the plan's order, up to `capacity`, and PAUSE for pauses.
+
+        If `names` is given, the caller may read only these top-level fields.
+        """
+        for row in rows:
+            if self._bodies:
+                yield from self._decode_bodies(names)
+            if row is None:
+                yield PAUSE
+                continue
+            self.byte_count += len(row.body or b"")
+            self.capacity -= 1
+            yield (row.decode_document(names),)
+            if not self.capacity:
+                return
+        yield from self._decode_bodies(names)
+
+    def _decode_bodies(self, names: Set[str] | None) -> Iterator[Sequence[Document | None]]:
+        bodies, self._bodies = self._bodies, []
+        # Building a decoder for the fields pays off only for a long result.
+        decode = choose_fields_decoder(names if len(bodies) >= ROWS_PER_PAUSE else None)
+        for start in range(0, len(bodies), ROWS_PER_PAUSE):
+            if start:
+                yield PAUSE
+            yield decode(bodies[start : start + ROWS_PER_PAUSE])
