@@ -59,6 +59,20 @@ def test_reads_do_not_touch_the_tombstones_of_adjacent_collections(tmp_path: Pat
     engine.close()
 
 
+def test_long_read_of_keys_ends_at_its_count_and_reports_a_damaged_block(tmp_path: Path) -> None:
+    prefix, engine, random = KEYS.index_prefix(1, 1), open_small_rocks(tmp_path), Random(1)
+    keys = sorted([prefix + random.randbytes(100) for _ in range(2000)])
+    engine.write(dict.fromkeys(keys, b""))
+    engine.flush()
+    (table,) = table_files(tmp_path)
+    flip_bit(table, table.stat().st_size // 2)
+    with engine.snapshot() as snapshot:
+        assert snapshot.keys(prefix, prefix_stop(prefix), 300) == keys[:300]
+        with pytest.raises(StateCorrupt):
+            snapshot.keys(prefix, prefix_stop(prefix), len(keys))
+    engine.close()
+
+
 @pytest.mark.usual_cases(3)
 @pytest.mark.parametrize("seed", range(30))
 @pytest.mark.extended_cases(3)
@@ -66,6 +80,7 @@ def test_reads_within_and_across_collections_match_the_memory_engine(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
     monkeypatch.setattr(rocksdb, "KEYS_BEFORE_READAHEAD", 3)
+    monkeypatch.setattr(rocksdb, "KEYS_BEFORE_NATIVE_READ", 2)
     random, rocks, memory = Random(seed), open_small_rocks(tmp_path), MemoryEngine()
     prefixes = [KEYS.document_prefix(id) for id in (1, 2, 255, 256)]
     endings = [bytes(each) for length in range(3) for each in product(b"\x00a\xff", repeat=length)]
