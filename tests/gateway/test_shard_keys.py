@@ -10,7 +10,7 @@ from uuid import UUID
 import pytest
 import pytest_asyncio
 from pymongo import DeleteOne, InsertOne, ReplaceOne, UpdateOne
-from pymongo.errors import BulkWriteError, OperationFailure
+from pymongo.errors import BulkWriteError, DuplicateKeyError, OperationFailure
 
 from raftdoc.api.server import HttpServer
 from raftdoc.api.settings import HttpSettings
@@ -104,6 +104,29 @@ async def test_later_of_two_transactions_with_one_new_key_has_a_conflict(tickets
         with pytest.raises(OperationFailure) as error:
             await insert_and_commit()
     assert error.value.has_error_label("TransientTransactionError")
+
+
+@pytest.mark.parametrize("tenant", ["b", "c", "d"])
+async def test_retried_loser_of_two_inserts_of_one_id_gets_a_duplicate_and_writes_nothing(
+    tickets: Any, client: Any, tenant: str
+) -> None:
+    """Its conflict comes at the insert if one shard has both values, and otherwise at the commit."""
+    async with client.start_session() as first, client.start_session() as second:
+        await first.start_transaction()
+        await tickets.insert_one({"_id": 9, "tenant": "a"}, session=first)
+
+        async def insert(session: Any) -> None:
+            try:
+                await tickets.update_one({"_id": 1}, {"$inc": {"n": 1}}, session=session)
+                await tickets.insert_one({"_id": 9, "tenant": tenant}, session=session)
+            finally:
+                if first.in_transaction:
+                    await first.commit_transaction()
+
+        with pytest.raises(DuplicateKeyError):
+            await second.with_transaction(insert)
+    found = await tickets.find({"_id": {"$in": [1, 9]}}, sort=[("_id", 1)]).to_list()
+    assert found == [{"_id": 1, "tenant": "b", "n": 0}, {"_id": 9, "tenant": "a"}]
 
 
 async def test_insert_of_an_id_that_was_deleted_since_the_snapshot_has_a_conflict(tickets: Any, client: Any) -> None:

@@ -8,13 +8,14 @@ from typing import Any, Final
 from raftdoc.document.shard_hash import hash_of_place
 from raftdoc.limits import ENTRY_WORK_BYTES_MAX
 from raftdoc.statemachine.claims.keys import compute_value_keys, estimate_keys_effort
-from raftdoc.statemachine.claims.local import find_stored_holder, list_local_indexes
+from raftdoc.statemachine.claims.local import list_local_indexes
 from raftdoc.statemachine.claims.table import NO_TICKET, ClaimEntry, ClaimTable
 from raftdoc.statemachine.collection import DOCUMENT_HEADER, Collection
 from raftdoc.statemachine.commands.claims import ClaimTableRef, ClaimUpdate, KeyPossession, ListedClaim
 from raftdoc.statemachine.commands.ops import Command
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.effort import INDEX_ENTRY_EFFORT
+from raftdoc.statemachine.indexes.holders import find_unique_key_holder
 from raftdoc.statemachine.indexes.records import CollectionIndex
 from raftdoc.statemachine.outcome import OK, Outcome
 from raftdoc.statemachine.refusal import RetryableConflict
@@ -48,7 +49,7 @@ def take_claims(target: DatabaseSlice, command: Command) -> Outcome:
         if take.value_key is None:
             in_the_way = _apply_claim_update(staged, table, command.ticket, take, is_shared=command.is_shared)
         else:
-            holder = find_stored_holder(staged, index, take.value_key) if index.definition.unique else None
+            holder = find_unique_key_holder(staged.get, index, take.value_key) if index.definition.unique else None
             is_free = holder is None or (holder, NO_TICKET) in (*take.cleared, *take.beside)
             in_the_way = [] if is_free else [(holder, NO_TICKET, hash_of_place(service.first_place))]
         if in_the_way:

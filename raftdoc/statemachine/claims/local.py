@@ -25,7 +25,8 @@ from raftdoc.statemachine.claims.keys import compute_value_keys, estimate_keys_e
 from raftdoc.statemachine.collection import Collection
 from raftdoc.statemachine.database_slice import DatabaseSlice
 from raftdoc.statemachine.effort import DOCUMENT_EFFORT
-from raftdoc.statemachine.indexes.records import CollectionIndex, parse_entry
+from raftdoc.statemachine.indexes.holders import find_unique_key_holder
+from raftdoc.statemachine.indexes.records import CollectionIndex
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.refusal import LOCKED, RetryableConflict
 from raftdoc.statemachine.staging import StagedWrites
@@ -68,19 +69,13 @@ def can_keys_arrive(target: DatabaseSlice, transaction: bytes, name: str, bodies
         prepared = [_map_prepared_keys(staged, each, name, index).keys() for each in staged.prepared]
         if len({*keys}) < len(keys) or not all(each.isdisjoint(keys) for each in prepared):
             return False
-        for holder in filter(None, [find_stored_holder(staged, index, value_key) for value_key in keys]):
+        for holder in filter(None, [find_unique_key_holder(staged.get, index, value_key) for value_key in keys]):
             # A stored document with one of the keys is no conflict if this transaction rewrites it. The keys of its new
             # version were already checked above, as part of `prepared`.
             lock = lock_of(staged, (name, holder))
             if lock is None or not lock.revision or transaction not in lock.holders:
                 return False
     return True
-
-
-def find_stored_holder(staged: StagedWrites, index: CollectionIndex, value_key: bytes) -> bytes | None:
-    """Return the id key of the document that has a key in a unique index, or None."""
-    entry = None if index.definition.state == "failed" else staged.get(key := index.prefix + value_key)
-    return None if entry is None else parse_entry(index, key, entry).id_key
 
 
 def _map_prepared_keys(

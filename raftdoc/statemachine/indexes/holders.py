@@ -6,6 +6,7 @@ Transactions use this to detect duplicate keys before they commit, and so do ind
 from __future__ import annotations
 
 from bisect import bisect_left, insort
+from collections.abc import Callable
 from itertools import islice
 
 from raftdoc.statemachine.collection import Collection
@@ -21,10 +22,18 @@ def find_index_key_holder(engine: EngineReads, collection: Collection, name: str
     index = collection.find_index(name)
     if index is None:
         return None
-    start = index.prefix + value_key
     if index.definition.unique:
-        return None if (value := engine.get(start)) is None else parse_entry(index, start, value).id_key
+        return find_unique_key_holder(engine.get, index, value_key)
+    start = index.prefix + value_key
     return next((parse_entry(index, *pair).id_key for pair in engine.scan(start, prefix_stop(start))), None)
+
+
+def find_unique_key_holder(
+    get: Callable[[bytes], bytes | None], index: CollectionIndex, value_key: bytes
+) -> bytes | None:
+    """Return the id key of the document that has a key in a unique index, or None. `get` reads an engine key."""
+    entry = None if index.definition.state == "failed" else get(key := index.prefix + value_key)
+    return None if entry is None else parse_entry(index, key, entry).id_key
 
 
 def find_key_holder(staged: StagedWrites, index: CollectionIndex, value_key: bytes) -> bytes | None:
