@@ -27,6 +27,7 @@ from raftdoc.document import (
     JsonValue,
     can_be_id,
     check_id,
+    decode_id_key,
     document_from_value,
     id_key,
     id_to_json_value,
@@ -249,6 +250,9 @@ class MatchedDocument:
     @property
     def id(self) -> DocumentId:
         """The id as it appears in the document. A key does not distinguish 1 from 1.0."""
+        if not self.body and self._document is None:
+            # The document was listed, but not read.
+            return decode_id_key(self.key)
         return check_id(orjson.loads(id_json(self.body)) if self._document is None else self._document["_id"])
 
 

@@ -181,7 +181,7 @@ class _Search(UpdateTargetSearch):
         """Return the documents that a query has just listed, except those that no longer match."""
         if self._is_guarded:
             # Don't read the documents. Each write carries the filter as a condition, which the commit evaluates.
-            return [*map(_build_stub, keys)]
+            return [MatchedDocument(key, 0, b"") for key in keys]
         plan, stored = self._plan, await self._read_documents(keys)
         found = [
             MatchedDocument(key, each.revision, each.body, plan.estimate_effort(each.body)) for key, each in stored
@@ -313,7 +313,7 @@ class _Search(UpdateTargetSearch):
         distribution = self._placements.distribution(self._database, self._collection)
         async for text in iter_cooperatively(page.documents):
             key = id_key(check_id(decode_json(text)["_id"]))
-            if not any(earlier.contains(key, text) for earlier in covered):
+            if not (covered and any(earlier.contains(key, text) for earlier in covered)):
                 keys.append(key)
             if lists_matches:
                 self.places[key] = place_of_hash(distribution.hash_of(key, text))
@@ -404,7 +404,3 @@ def _skip_from_failure(
         return writes, [STALE] * (len(writes) - position)
     writes = writes if mode == BulkMode.UNORDERED or mode.should_continue(code) else writes[:1]
     return writes, [StepResult(code, 0, 0, reason or None), *[STALE] * (len(writes) - 1)]
-
-
-def _build_stub(key: bytes) -> MatchedDocument:
-    return MatchedDocument(key, 0, b"", document={"_id": id_to_json_value(decode_id_key(key))})
