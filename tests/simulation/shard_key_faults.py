@@ -142,9 +142,10 @@ SHARD_KEY_FAULTS = (
     ),
     _fault(
         "a binding used in a later layout",
-        "raftdoc.database.writes.locator",
-        "return shards[number], Route(",
-        "return (new := (await self.get_record(request, database)).parts)[shard_of_place(use.place, len(new))], Route(",
+        "raftdoc.database.writes.writes",
+        "        return await self._send_routed(request, command, names, group, route)",
+        "        group = await locator.locate_place(request._replace(layout=None), database, use.place)\n"
+        "        return await self._send_routed(request._replace(layout=None), command, names, group, route)",
         test=RACES + "delayed_insert_does_not_use_its_binding[split]",
     ),
     _fault(
