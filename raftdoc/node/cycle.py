@@ -20,7 +20,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
 from raftdoc.ids import GroupId, Index, NodeId
 from raftdoc.limits import (
@@ -40,6 +40,7 @@ from raftdoc.node.replica import Replica, StateMachine
 from raftdoc.node.snapshots import SnapshotManager
 from raftdoc.node.tenants import LOG_COST_NS_PER_BYTE, CpuLedger, Tenant
 from raftdoc.node.ticker import process_tick
+from raftdoc.primitives.records import FrozenRecord
 from raftdoc.raft import LogMark, RoleChange
 from raftdoc.raft.messages import Message
 from raftdoc.statemachine.effort import UNLIMITED_EFFORT
@@ -54,7 +55,7 @@ HEAVY_EFFORT_US_MAX: Final = 1500
 """A heavy tenant's entry with a higher estimated apply time is computed in a thread, which the loop can interrupt."""
 
 
-class PostPersistWork(NamedTuple):
+class PostPersistWork(FrozenRecord, frozen=True):
     """The work to do for one group once a log frame is durable."""
 
     replica: Replica
@@ -173,17 +174,21 @@ class CycleRunner:
 
         Return the frame's ticket if it is not durable yet.
         """
+        outbox = self._node.outbox
         while True:
             records, notes = self._collect_ready(touched)
-            # Send before writing, so that the peers write to their disks in parallel with this node.
-            self._node.outbox.send()
+            # Send before writing, so that the peers write to their disks in parallel with this node. On a
+            # saturated node, the small messages wait for the write, and share a frame with its acknowledgements.
+            outbox.send(holds_small=bool(records and self._node.admission.saturated_ticks))
             if not records:
                 return None
             ticket = LogWriteTicket(self._log.append(records), notes, now_ns)
             if not self._persister.submit(ticket):
+                outbox.send()
                 return ticket
             now_ns = self._node.clock.now_ns()
             self._acknowledge_durable_frame(ticket, now_ns)
+            touched = [note.replica for note in notes]
 
     def _collect_ready(self, touched: Iterable[Replica]) -> tuple[list[LogRecord], list[PostPersistWork]]:
         """Collect every Ready. Return the records for one shared log frame, and put the messages into the outbox."""

@@ -9,7 +9,7 @@ instead of waiting for their deadline.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
 from raftdoc.errors import (
     ERROR_CLASSES_BY_CODE,
@@ -27,6 +27,7 @@ from raftdoc.node.admission import check_admission
 from raftdoc.node.proposals import Proposal, fail_proposals, split_into_batches
 from raftdoc.node.replica import Replica
 from raftdoc.node.waiters import ProposalWaiter, TracedWaiter
+from raftdoc.primitives.records import FrozenRecord
 from raftdoc.primitives.shared_budget import SharedBudget
 from raftdoc.statemachine.commands import Op, bulk_size, is_supported, op_of, unwrap_guard
 from raftdoc.statemachine.commands.inspection import unwrap_author
@@ -50,7 +51,7 @@ SMALL_WRITE_BYTES_MAX: Final = 16 * KIB
 TWO_PHASE_OPS: Final = TRANSACTION_ENDING_OPS | CLAIMING_OPS | {Op.PREPARE.number, Op.REGISTER_KEY.number}
 
 
-class PendingForward(NamedTuple):
+class PendingForward(FrozenRecord, frozen=True):
     peer: NodeId
     group: GroupId
     proposals: list[Proposal]

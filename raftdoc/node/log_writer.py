@@ -23,7 +23,7 @@ import queue
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 from raftdoc.ids import GroupId
 from raftdoc.limits import (
@@ -33,6 +33,7 @@ from raftdoc.limits import (
     LOG_LOOP_WRITE_US_MAX,
     NS_PER_US,
 )
+from raftdoc.primitives.records import FrozenRecord
 from raftdoc.raft import PersistTask
 from raftdoc.storage.log.log import LogRecord, PendingWrite
 
@@ -40,7 +41,7 @@ MOVING_AVERAGE_WRITES = 8
 """The approximate window of the moving average, in small writes."""
 
 
-class LogWriteTicket(NamedTuple):
+class LogWriteTicket(FrozenRecord, frozen=True):
     """One cycle's frame on its way to the disk, and the messages and tasks that wait for it."""
 
     pending: PendingWrite

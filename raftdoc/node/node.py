@@ -185,7 +185,7 @@ class Node:
         """Queue a frame received from a peer."""
         self.inbox.append((peer, items))
         self.tenants.has_light_work = True
-        if not try_record_late_ack(self.replicas, peer, items, self._now_ns):
+        if not self._cycles.is_scheduled and not try_record_late_ack(self.replicas, peer, items, self._now_ns):
             self.schedule_cycle()
 
     def on_peer_unreachable(self, peer: NodeId) -> None:

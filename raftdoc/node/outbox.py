@@ -79,29 +79,28 @@ class Outbox:
         else:
             items.append((group, message))
 
-    def send(self) -> None:
-        """Pass every frame to the transport."""
-        if self._beats:
-            beats, self._beats = self._beats, {}
-            self._add_coalesced(beats, coalesce_heartbeats)
-        if self._responses:
-            responses, self._responses = self._responses, {}
-            self._add_coalesced(responses, coalesce_heartbeat_responses)
-        if self._relays.routes:
-            self._small = self._relays.reroute(self._small, is_bulk=False)
-            self._bulk = self._relays.reroute(self._bulk, is_bulk=True)
-        if self._clock.is_shared and (self._small or self._bulk):
-            reading = CATALOG_GROUP, ClockReading(self._clock.now())
-            for items in (*self._small.values(), *self._bulk.values()):
-                items.insert(0, reading)
-        if self._small:
-            small, self._small = self._small, {}
-            for peer, items in small.items():
-                self._transport.send(peer, Lane.HEARTBEAT, items)
+    def send(self, *, holds_small: bool = False) -> None:
+        """Pass every frame to the transport. With `holds_small`, the heartbeat lane waits for the next call."""
+        if not holds_small:
+            if self._beats:
+                beats, self._beats = self._beats, {}
+                self._add_coalesced(beats, coalesce_heartbeats)
+            if self._responses:
+                responses, self._responses = self._responses, {}
+                self._add_coalesced(responses, coalesce_heartbeat_responses)
+            if self._small:
+                small, self._small = self._small, {}
+                self._send_frames(Lane.HEARTBEAT, small)
         if self._bulk:
             bulk, self._bulk = self._bulk, {}
-            for peer, items in bulk.items():
-                self._transport.send(peer, Lane.BULK, items)
+            self._send_frames(Lane.BULK, bulk)
+
+    def _send_frames(self, lane: Lane, frames: dict[NodeId, list[OutboxItem]]) -> None:
+        if self._relays.routes:
+            frames = self._relays.reroute(frames, is_bulk=lane is Lane.BULK)
+        reading = [(CATALOG_GROUP, ClockReading(self._clock.now()))] if self._clock.is_shared else []
+        for peer, items in frames.items():
+            self._transport.send(peer, lane, reading + items)
 
     def _add_coalesced(
         self, waiting: dict[NodeId, list[OutboxItem]], join: Callable[[list[OutboxItem]], Iterable[Any]]

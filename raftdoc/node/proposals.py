@@ -44,6 +44,7 @@ from raftdoc.node.large_commands import UNSPLIT_PIECES_MAX, LargeCommandTransfer
 from raftdoc.node.round_trips import window_factor
 from raftdoc.node.wait_table import DocumentKey, Footprint, Hold, WaitTable, read_footprint
 from raftdoc.node.waiters import ProposalWaiter, TracedWaiter
+from raftdoc.primitives.records import FrozenRecord, Record
 from raftdoc.raft.messages import Entry
 from raftdoc.statemachine.commands import Op, assemble, op_of, unordered_bulk_key
 from raftdoc.statemachine.commands.ops import CLAIMING_OPS, OP_OFFSET, TRANSACTION_ENDING_OPS
@@ -63,8 +64,7 @@ class QueuedCommandInfo(NamedTuple):
     bulk: tuple[str, str | None] | None
 
 
-@dataclass(slots=True, eq=False)
-class Proposal:
+class Proposal(Record, eq=False):
     command: bytes
     waiter: ProposalWaiter
     deadline_ns: int
@@ -101,11 +101,11 @@ class GroupWriteHold(NamedTuple):
     """The response to a PREPARE. Its sender may have locks in other groups, for which the hold's owner is waiting."""
 
 
-class ProposalBatch(NamedTuple):
+class ProposalBatch(FrozenRecord, frozen=True):
     """The proposals that share one log entry."""
 
     term: Term
-    index: Index  # type: ignore[assignment]  # the field's word wins over tuple.index
+    index: Index
     proposals: list[Proposal]
     deadline_ns: int
     """The earliest deadline of these proposals."""

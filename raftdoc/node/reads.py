@@ -11,11 +11,11 @@ from __future__ import annotations
 import asyncio
 import heapq
 from dataclasses import dataclass, field
-from typing import NamedTuple
 
 from raftdoc.errors import DeadlineExceeded, RaftdocError
 from raftdoc.ids import Index
 from raftdoc.limits import HEARTBEAT_INTERVAL_MS, NS_PER_MS
+from raftdoc.primitives.records import FrozenRecord
 
 REISSUE_AFTER_NS = 3 * HEARTBEAT_INTERVAL_MS * NS_PER_MS
 """The initial timeout after which a ReadIndex request, which may have been lost, is repeated.
@@ -26,12 +26,12 @@ NOT_CONFIRMED_MESSAGE = "the read could not be confirmed by a quorum in time"
 NOT_APPLIED_MESSAGE = "this node did not apply in time the writes that the read has to see"
 
 
-class ReadWaiter(NamedTuple):
+class ReadWaiter(FrozenRecord, frozen=True):
     future: asyncio.Future[None]
     deadline_ns: int
 
 
-class IssuedReadIndex(NamedTuple):
+class IssuedReadIndex(FrozenRecord, frozen=True):
     waiters: list[ReadWaiter]
     issued_ns: int
     patience_ns: int

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
 from enum import Enum
 from typing import NamedTuple
 
 from raftdoc.ids import Index, NodeId, Term
+from raftdoc.primitives.records import FrozenRecord, Record, factory
 from raftdoc.raft.messages import Entry, HardState, Message
 from raftdoc.raft.settings import Configuration
 from raftdoc.raft.snapshots import LogReset, SnapshotMeta
@@ -46,7 +46,7 @@ class Rejection(NamedTuple):
     """The leader as far as this node knows. During a leadership transfer, that is still this node."""
 
 
-class LogMark(NamedTuple):
+class LogMark(FrozenRecord, frozen=True):
     """The term and the end of the log when a persist task was handed out. The task makes only that much durable."""
 
     term: Term
@@ -67,8 +67,7 @@ class MembershipEvent(NamedTuple):
     is_committed: bool
 
 
-@dataclass(slots=True)
-class PersistTask:
+class PersistTask(Record):
     """One atomic record of the log. Tasks are durable in the order they were handed out."""
 
     hard_state: HardState | None
@@ -82,20 +81,19 @@ class PersistTask:
     """Restarts the log after a snapshot. It applies after the truncation and before `entries`."""
 
 
-@dataclass(slots=True)
-class Ready:
-    messages: list[tuple[NodeId, Message]] = field(default_factory=list)
+class Ready(Record):
+    messages: list[tuple[NodeId, Message]] = factory(list)
     """Messages that may be sent immediately (P4)."""
     persist: PersistTask | None = None
-    entries: list[Entry] = field(default_factory=list)
+    entries: list[Entry] = factory(list)
     """The next entries to apply. They are committed, and durable on this node (P7)."""
-    reads: list[tuple[int, Index]] = field(default_factory=list)
+    reads: list[tuple[int, Index]] = factory(list)
     """(context, read_index) of confirmed reads. Each may be served once applied >= read_index."""
-    failed_reads: list[int] = field(default_factory=list)
+    failed_reads: list[int] = factory(list)
     truncated_from: Index | None = None
     role: RoleChange | None = None
     membership: MembershipEvent | None = None
-    snapshots: list[NodeId] = field(default_factory=list)
+    snapshots: list[NodeId] = factory(list)
     """Peers that need a snapshot. The host must call `on_snapshot_status` once for each."""
     installed: SnapshotMeta | None = None
     """A snapshot that has been installed. Entries that were handed out earlier must no longer be applied."""

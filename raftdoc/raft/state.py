@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import deque
 
 from raftdoc.ids import Incarnation, Index, NodeId, Term
+from raftdoc.primitives.records import Record
 from raftdoc.raft.log import EntryReader, LogView
 from raftdoc.raft.membership import ConfigurationHistory, decode_configuration
 from raftdoc.raft.messages import Entry, EntryKind, HardState, Message
@@ -33,17 +34,14 @@ NO_CONFIGURATION = 1 << 62
 CONFIGURATION_ENTRY_KIND = int(EntryKind.CONFIGURATION)
 
 
-class OutstandingPersist:
+class OutstandingPersist(Record):
     """A persist task that is not durable yet."""
 
-    __slots__ = ("hard_state", "has_reset", "mark", "safe_index")
-
-    def __init__(self, mark: LogMark, hard_state: HardState, *, has_reset: bool) -> None:
-        self.mark = mark
-        self.hard_state = hard_state
-        self.has_reset = has_reset
-        self.safe_index = mark.last_index
-        """The last index that becomes durable when the task completes. A later truncation lowers it."""
+    mark: LogMark
+    hard_state: HardState
+    safe_index: Index
+    """The last index that becomes durable when the task completes. A later truncation lowers it."""
+    has_reset: bool
 
 
 class RaftState:
@@ -410,10 +408,8 @@ class RaftState:
         """Return the work that has accumulated since the last call."""
         if self.has_failed:
             self._drop_pending_work()
-        ready = Ready()
         persist = self._take_persist_task()
-        ready.persist = persist
-        ready.messages, self._messages = self._messages, []
+        ready, self._messages = Ready(self._messages, persist), []
         if persist is None and self._messages_after:
             # No disk write is pending or needed, so these messages can be sent immediately.
             ready.messages += self._messages_after
@@ -466,7 +462,9 @@ class RaftState:
             hard_state = self._hard_state = HardState(self.term, self.vote, self.commit_index)
         mark = LogMark(self.term, self.log.last_index)
         self._handed_index = mark.last_index
-        self._outstanding.append(OutstandingPersist(mark, self._hard_state, has_reset=reset is not None))
+        self._outstanding.append(
+            OutstandingPersist(mark, self._hard_state, mark.last_index, has_reset=reset is not None)
+        )
         task = PersistTask(hard_state, self._truncate_from, tuple(self._entries), self._messages_after, mark, reset)
         self._truncate_from = self._reset = None
         self._entries = []

@@ -383,6 +383,6 @@ def test_hard_state_task_does_not_mark_a_later_replaced_suffix_as_durable() -> N
     node = SingleCore(log=entries(1, 1, 1, 1))
     node.append_from(N2, 2)
     node.append_from(N2, 2, entries(2, 2), prev=(1, 1))
-    assert [pending.task.mark for pending in node.disk.pending] == [(2, 3), (2, 2)]
+    assert [pending.task.mark for pending in node.disk.pending] == [LogMark(2, 3), LogMark(2, 2)]
     node.persist(1)
     assert node.core.durable_index == 1
