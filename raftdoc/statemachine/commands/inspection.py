@@ -164,7 +164,7 @@ def list_named_steps(fields: Command) -> list[tuple[str, WriteStep]]:
 def list_steps(fields: Command) -> Sequence[WriteStep]:
     """Return the writes of a decoded command that is not a transaction."""
     op = fields.op
-    if op in (Op.PUT, Op.CREATE):
+    if op in (Op.PUT, Op.PUT_IF, Op.CREATE):
         return [replace_step(fields.id_key, fields.document, upsert=True)]
     if op in (Op.MODIFY, Op.WRITE_MANY):
         return [fields.step] if op == Op.MODIFY else fields.steps
