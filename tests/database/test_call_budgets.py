@@ -45,9 +45,9 @@ BUDGETS = {
     "update_by_id": 542,
     "update_by_filter": 737,
     "update_ten_by_filter": 2480,
-    "find_by_fields": 235,
-    "join_page": 2050,
-    "find_page": 226,
+    "find_by_fields": 200,
+    "join_page": 700,
+    "find_page": 175,
     "transaction": 990,
 }
 """The calls that each method of `Clients` may cost. Python 3.12 needs fewer, because it inlines comprehensions."""

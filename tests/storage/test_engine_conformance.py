@@ -283,10 +283,32 @@ def test_reading_several_ranges_equals_scanning_each(engine: Engine, prefix: byt
             assert snapshot.read_ranges(prefix, ranges, count, reverse) == expected, (ranges, count, reverse)
 
 
+@pytest.mark.parametrize("is_flushed", [False, True])
+def test_a_read_that_continues_at_the_last_key_in_either_direction_equals_a_scan(
+    engine: Engine, is_flushed: bool
+) -> None:
+    random, prefix = Random(2), b"p" * COLLECTION_PREFIX_BYTES
+    keys = [b"%02d" % number + suffix for number in range(20) for suffix in (b"", b"\0")]
+    engine.write({prefix + key: key for key in keys} | {b"o": b"", b"q": b""})
+    if is_flushed:
+        engine.flush()
+    engine.write({prefix + key: None for key in random.sample(keys, 12)})
+    with engine.snapshot() as snapshot, engine.snapshot() as other:
+        last = keys[20]
+        for _ in range(500):
+            count, reverse = random.randint(1, 9), random.random() < 0.5
+            ranges = [(b"", last) if reverse else (last + b"\0", None)]
+            found, finished_count = snapshot.read_ranges(prefix, ranges, count, reverse)
+            assert (found, finished_count) == read_ranges_by_scans(other, prefix, ranges, count, reverse)
+            last = found[-1][0].removeprefix(prefix) if found else random.choice(keys)
+
+
 def test_a_deferred_snapshot_ignores_the_writes_after_it_is_pinned(engine: Engine) -> None:
     keys = [b"p" * COLLECTION_PREFIX_BYTES + b"%03d" % number for number in range(300)]
     engine.write(dict.fromkeys(keys, b"old"))
     with engine.snapshot(is_deferred=True) as snapshot:
+        assert (snapshot.get(keys[0]), snapshot.get(b"missing")) == (b"old", None)
+        assert snapshot.keys(keys[0], keys[2], 5) == keys[:2]
         snapshot.pin()
         engine.write(dict.fromkeys(keys, b"new"))
         # The short, the long and the unconfined iterator each read a part.
