@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from typing import Any
 
@@ -59,15 +60,19 @@ async def test_costly_write_expressions_are_never_evaluated_on_the_event_loop(
 
 
 @pytest.fixture
-def seen(gateway: GatewayServer, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+async def seen(gateway: GatewayServer, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """Record the strings that the expression is evaluated on. The first evaluation cancels the write."""
-    texts = []
+    texts, loop = [], asyncio.get_running_loop()
 
-    def cancel(_: Pattern, text: str) -> bool:
-        texts.append(text)
+    async def cancel_writes() -> None:
         for doing, _can_end in gateway._in_flight.list_requests():
             if doing.operation in ("update", "aggregate"):
                 doing.request.cancellation.cancel()
+
+    def cancel(_: Pattern, text: str) -> bool:
+        texts.append(text)
+        # Cancel on the event loop, as `killOp` does. This thread may start before the command has its task.
+        asyncio.run_coroutine_threadsafe(cancel_writes(), loop).result()
         return True
 
     monkeypatch.setattr(Pattern, "matches", cancel)
