@@ -17,6 +17,7 @@ from pymongo import AsyncMongoClient, DeleteOne, InsertOne, UpdateOne
 from pymongo.errors import BulkWriteError, ClientBulkWriteException, DuplicateKeyError, OperationFailure
 
 from raftdoc.access.grants import Grant, Verb, parse_grants
+from raftdoc.database.indexes.driver import IndexDriver
 from raftdoc.database.interactive import transaction as transaction_state
 from raftdoc.database.interactive import write_conflicts
 from raftdoc.errors import DeadlineExceeded, DiskFull, KeyReused, OutcomeUnknown, OverBudget, RaftdocError
@@ -606,6 +607,19 @@ async def test_create_index_in_a_transaction_does_not_accept_a_different_or_fail
         with pytest.raises(OperationFailure) as refused:
             await orders.create_index("n", unique=True, session=session)
     assert refused.value.code == (263 if has_failed else 86)
+
+
+async def test_transaction_can_fix_a_document_that_a_building_unique_index_would_reject(
+    world: InProcessCluster, client: Any, orders: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(IndexDriver, "_start_group_task", lambda *_: None)
+    await orders.insert_many([{"_id": id, "a": [1, 2], "b": [3, 4]} for id in (1, 2)])
+    index = {"fields": {"a": 1, "b": 1}, "unique": True}
+    await world.database("n1").create_index(world.request(), "shop", "orders", index)
+    async with client.start_session() as session, await session.start_transaction():
+        await orders.update_one({"_id": 1}, {"$set": {"a": 1, "b": 3}}, session=session)
+        await orders.delete_one({"_id": 2}, session=session)
+    assert await orders.find().to_list() == [{"_id": 1, "a": 1, "b": 3}]
 
 
 async def test_transaction_that_expires_during_its_commit_is_not_reported_as_committed(

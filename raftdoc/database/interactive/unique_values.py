@@ -58,11 +58,7 @@ class UniqueIndexSet:
             return EMPTY_UNIQUE_DELTA
         decoded = decode_json(before or b"{}"), decode_json(after or b"{}")
         budgets = IndexingBudget(len(before or b"")), IndexingBudget(len(after or b""))
-        try:
-            return self.compute_decoded_delta(decoded, None, budgets)
-        except NotIndexable:
-            # The write's trial run reports this error.
-            return EMPTY_UNIQUE_DELTA
+        return self.compute_decoded_delta(decoded, None, budgets)
 
     def compute_decoded_delta(
         self,
@@ -73,9 +69,6 @@ class UniqueIndexSet:
         """Like `compute_delta`. An empty version stands for no document.
 
         `changed` includes the indexed top-level fields that differ, if these are known.
-
-        Raises:
-            NotIndexable: an index rejects a version, or its budget is exhausted.
         """
         before, after = decoded
         old: set[bytes] = set()
@@ -83,8 +76,13 @@ class UniqueIndexSet:
         for prefix, maker in self._makers:
             if changed is not None and changed.isdisjoint(maker.source_fields or changed):
                 continue
-            if before:
-                old.update(map(prefix.__add__, maker.build_entries(before, budgets[0]).entries))
-            if after:
-                new.update(map(prefix.__add__, maker.build_entries(after, budgets[1]).entries))
+            try:
+                if before:
+                    old.update(map(prefix.__add__, maker.build_entries(before, budgets[0]).entries))
+                if after:
+                    new.update(map(prefix.__add__, maker.build_entries(after, budgets[1]).entries))
+            except NotIndexable:
+                # The write's trial run reports a new version that cannot be indexed. Such an old version is no error,
+                # because a build may not have reached the document yet.
+                return EMPTY_UNIQUE_DELTA
         return EMPTY_UNIQUE_DELTA if old == new else UniqueValueDelta(sorted(new - old), old - new)
