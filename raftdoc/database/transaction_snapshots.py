@@ -171,7 +171,10 @@ class TransactionSnapshots:
     def _holds_at(
         self, request: Request, database: str, replica: Replica, index: Index, since: Index, read: TransactionCheck
     ) -> bool:
-        """Return whether a read holds at `index`. `since` is the earlier of that and the state that served the read."""
+        """Return whether a read would have had the same result at the snapshot's log index, `index`.
+
+        `since` is the lower of `index` and the log index at which the read was served.
+        """
         collection, _, (kind, subject, argument, *rest) = read
         if kind == CheckKind.SINCE:
             # First see in the undo log whether the collection is unchanged. The check below fails for a filter that is
@@ -260,7 +263,7 @@ def _validate_inline(
 
 
 def _select_validatable(shard: Replica, checks: Sequence[TransactionCheck]) -> list[TransactionCheck]:
-    """Return the checks of those queries that have read a shard in a state that its replica can compare with."""
+    """Return the query checks that a local replica can validate, because it has applied the state that they read."""
     if len(checks) > ON_LOOP_STEPS_MAX or not database_machine(shard).keeps_old_documents:
         return []
     queries = [(each, dict(each.check[2]).get(shard.group)) for each in checks if each.check[0] == CheckKind.SINCE]

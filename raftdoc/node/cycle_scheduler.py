@@ -5,7 +5,8 @@ frame for each peer, and a log write. With many groups, a cycle in every iterati
 commands for each entry, and a saturated node spends a fifth of its time on that overhead.
 
 So a saturated node first runs its other work, which adds requests to the coming cycle. The node never sleeps for this:
-the cycle starts after the first iteration that had nothing else to do. Other nodes start a cycle immediately.
+the cycle starts after the first iteration that had nothing else to do. A node that is not saturated starts each cycle
+immediately.
 """
 
 from __future__ import annotations

@@ -510,7 +510,7 @@ class DatabaseMachine:
         return count_bytes(state.collections.values()) if state.counted_bytes is None else state.counted_bytes
 
     def find_constraints(self, name: str, shard_key: str | None = None) -> IndexSummary | None:
-        """Return the indexes of a collection, whose `covered_fields` are known.
+        """Return a collection's index summary, if only its `covered_fields` can get a document rejected.
 
         Return None if other fields could also affect whether the collection accepts a document. That includes its shard
         key, unless the caller names it, and so vouches that it is unchanged.

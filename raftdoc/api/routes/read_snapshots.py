@@ -55,7 +55,7 @@ async def read_and_compare(
     async def report(result: T | None) -> None:
         snapshot, checks = known, checks_of(result) if known else None
         if snapshot and checks is not None and not snapshots.holds_at(call.request, name, snapshot, checks):
-            # A write came between the snapshot and the read. A first read can still use a snapshot from after it.
+            # A write came between the snapshot and the read. A first read can still use a later snapshot.
             snapshot = await snapshots.take_from_local_shards(call.request, name) if token is None else ()
             snapshot = snapshot if snapshots.holds_at(call.request, name, snapshot, checks) else ()
         if snapshot and checks is not None:

@@ -37,7 +37,7 @@ class DatabaseRenamer:
         status: StatusReporter,
         end_name: Callable[[Request, DatabaseRecord], Awaitable[None]],
     ) -> None:
-        """`end_name` is `ChangeLogSettings.end_name`."""
+        """`end_name` marks the point in each group's change log at which the database's present name ends."""
         self._node = services.node
         self._end_name = end_name
         self._directory = services.directory

@@ -70,7 +70,7 @@ class ChangeLogSettings:
         return (await self._write_to_groups(request, database, (record.group, *record.parts), command))[0]
 
     async def end_name(self, request: Request, record: DatabaseRecord) -> None:
-        """Before a rename, mark the retained changes as those of the present name, to hide them from the new one."""
+        """Before a rename, record that the retained changes were written under the present name: see `former_names`."""
         info = await self.get_info(request.subrequest(), record.name)
         if info is None or info.is_on or info.hold:
             groups = record.group, *record.parts, *_list_retired_shards(record)

@@ -179,7 +179,7 @@ class StatementBuffer:
         return found
 
     def _create_read_request(self) -> Request:
-        """Return the request for one read. Without a snapshot, its report has to tell which state that read saw."""
+        """Return the request for one read. Without a snapshot, each read needs its own report of log indexes."""
         return self._request if self._transaction.snapshot else self._request.subrequest()
 
     async def _begin_statement(self) -> None:

@@ -83,7 +83,10 @@ class DocumentPage(NamedTuple):
 
 
 def find_hidden_name(request: Request, database: str, replica: Replica) -> FormerName:
-    """Return the former name of a database up to whose end the caller may not see the changes of a group."""
+    """Return the database's latest former name that the caller may not read, or else NO_FORMER_NAME.
+
+    The group's changes up to that name's `position` are hidden from the caller.
+    """
     if request.caller is None:
         return NO_FORMER_NAME
     return database_machine(replica).changes.find_hidden_name(partial(can_read_former_name, request, database))

@@ -30,7 +30,8 @@ Snapshot: TypeAlias = tuple[tuple[GroupId, Index], ...]
 LOCAL_ATTEMPTS_MAX: Final = 5
 """The first attempt lets the replicas catch up, and the second one finishes the transactions that this has revealed.
 
-Under steady cross-shard commits, about every second attempt finds another unfinished one. Giving up can cost a rerun.
+Under steady cross-shard commits, about half of the attempts find another unfinished commit. Without a snapshot, a
+read-only transaction may have to run twice.
 """
 LOCAL_BACKOFF_NS: Final = 100 * NS_PER_MS
 """How long to stop trying to take a snapshot of idle local shards, after all attempts have found them busy.

@@ -88,7 +88,7 @@ class ClaimsView(NamedTuple):
         return self._read_claim(collection, *found)
 
     def read_again(self, name: str, claim: ValueClaim) -> ValueClaim | None:
-        """Return this shard's version of a claim that another shard has found. None unless its index is usable here."""
+        """Return this shard's version of another shard's claim, or None if the claim's index is not usable here."""
         collection = self.collections.get(name)
         if collection is not None and collection.id == claim.collection_id:
             for index in collection.indexes:

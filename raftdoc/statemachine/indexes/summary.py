@@ -20,7 +20,7 @@ class IndexSummary:
         """The paths of each unique index."""
         self.has_arrays = any(index.is_multikey for index in definitions)
         self.are_all_plain = all(map(_is_plain, definitions))
-        """Whether `maintenance` may use its fast path."""
+        """Whether all indexes are ready, ordered and without special options, as the fast path of writes requires."""
         self.covered_fields: list[frozenset[str]] | None = None
         """For each index, the top-level fields that it reads.
 
