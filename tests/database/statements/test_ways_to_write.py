@@ -6,6 +6,7 @@ way that can express it, on the same documents.
 
 import asyncio
 from contextlib import AsyncExitStack
+from functools import partial
 from itertools import count
 from random import Random
 from typing import Any, NamedTuple
@@ -264,3 +265,16 @@ def test_every_way_to_write_gives_the_same_documents_result_and_error(seed, monk
     with asyncio.Runner(loop_factory=lambda: loop) as runner:
         runner.run(compare_ways(seed))
     assert loop.errors == []
+
+
+def test_invalid_update_of_a_missing_document_is_rejected_in_every_way(monkeypatch):
+    async def run():
+        async with AsyncExitStack() as stack:
+            _, ways = await start(stack, Random(0), 0)
+            statement = Statement("update_one", {"_id": NEW_ID}, [{"$inc": {"n": "one"}}], {})
+            return {name: await observe(getattr(ways, name), statement) for name in vars(Ways) if name[:3] == "by_"}
+
+    with asyncio.Runner(loop_factory=partial(LoopbackLoop, 0, monkeypatch)) as runner:
+        outcomes = runner.run(run())
+    assert {name for name, each in outcomes.items() if each != ("error", "invalid")} == {"by_transaction"}, outcomes
+    assert outcomes["by_transaction"] == ("result", NotImplemented)
