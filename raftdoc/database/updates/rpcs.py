@@ -66,7 +66,7 @@ def _encode_spec(arguments: Sequence[Any]) -> MsgpackValue:
 
 def _spec_to_fields(spec: UpdateSpec) -> MsgpackValue:
     members = {name: getattr(spec, name) for name in spec.__struct_fields__}
-    del members["is_new_id_random"]
+    del members["is_new_id_random"], members["is_short"]
     members["following"] = [_spec_to_fields(each) for each in spec.following]
     if spec.named is NULL_ID:
         members |= {"named": None, "names_null": True}
