@@ -276,8 +276,8 @@ def _is_within_prefix(start: bytes, stop: bytes, *, reverse: bool) -> bool:
 class RocksSnapshot(Record, eq=False):
     """See EngineSnapshot. Its scans share three native iterators, and reposition them.
 
-    Reads of the current state are faster than those of a native snapshot. So a snapshot uses them until it is pinned,
-    and afterwards for as long as nothing is written.
+    Reading the live database is faster than reading through a RocksDB snapshot. So this class reads the live database
+    until `pin` is called. After `pin`, multi-gets and long scans still do so if the database has not been written.
 
     A seek into the *gap* between two live keys skips over all tombstones up to the next key. A query for many deleted
     values would repeat that for each of them. So a snapshot caches the gaps that it hits repeatedly.

@@ -250,7 +250,7 @@ class QueryRunner:
             # Whether a read exceeds this limit must not depend on the cache.
             return start()
         # An explain describes a fresh plan.
-        reuse = budget.plans = PlanReuse(self._plan_cache, True, explains)
+        reuse = budget.plans = PlanReuse(self._plan_cache, allows_trials=True, only_looks=explains)
         return reuse.replan_if_misjudged(start, budget)
 
     def record_share(
@@ -437,17 +437,8 @@ class QueryRunner:
         """
         try:
             backlog = current_backlog()
-            answer = None
-            if budget.on_loop and (backlog is None or backlog.credit_ns > 0):
-                is_lone = backlog is None and not self._slice_lock.locked()
-                is_long = is_lone and self._overrun_ns < ITERATION_OVERRUN_NS_MAX
-                slice_ns, end_ns = (
-                    LONE_FIRST_SLICE_FACTOR * SLICE_NS if is_long else SLICE_NS,
-                    budget.spent_ns + SLICE_NS,
-                )
-                answer = self._run_slice(steps, budget, deadline_ns, slice_ns, is_first=True)
-                if budget.spent_ns > end_ns:
-                    self._add_overrun(budget.spent_ns - end_ns)
+            starts_inline = budget.on_loop and (backlog is None or backlog.credit_ns > 0)
+            answer = self._run_first_slice(steps, budget, deadline_ns, backlog is None) if starts_inline else None
             if answer is None and unpinned is not None:
                 unpinned.pin()
                 await asyncio.sleep(0)
@@ -458,10 +449,17 @@ class QueryRunner:
             if group is not None:
                 self._reads.record_query_time(group, budget.spent_ns)
 
-    def _add_overrun(self, overrun_ns: int) -> None:
-        if not self._overrun_ns:
-            asyncio.get_running_loop().call_soon(self._reset_overrun)
-        self._overrun_ns += overrun_ns
+    def _run_first_slice(
+        self, steps: Iterator[ResultT | None], budget: QueryBudget, deadline_ns: int, is_tenant_light: bool
+    ) -> ResultT | None:
+        is_lone = is_tenant_light and not self._slice_lock.locked() and self._overrun_ns < ITERATION_OVERRUN_NS_MAX
+        slice_ns, before_ns = LONE_FIRST_SLICE_FACTOR * SLICE_NS if is_lone else SLICE_NS, budget.spent_ns
+        answer = self._run_slice(steps, budget, deadline_ns, slice_ns, is_first=True)
+        if (overrun_ns := budget.spent_ns - before_ns - SLICE_NS) > 0:
+            if not self._overrun_ns:
+                asyncio.get_running_loop().call_soon(self._reset_overrun)
+            self._overrun_ns += overrun_ns
+        return answer
 
     def _reset_overrun(self) -> None:
         self._overrun_ns = 0

@@ -118,6 +118,11 @@ class _FindSize(FrozenRecord, frozen=True):
     """The most documents in the first page."""
     is_single: bool
 
+    @property
+    def total(self) -> int:
+        """The most documents that the find returns, or 0 for no limit."""
+        return self.first if self.is_single else self.limit
+
 
 class ReadCommands:
     def __init__(
@@ -331,8 +336,8 @@ class ReadCommands:
         size: _FindSize,
         started: MaybeAwaitable[FindResult | None] = None,
     ) -> Body:
-        namespace, count = command.namespace(collection), size.first if size.is_single else size.limit
-        search = TransactionQueryState(request, count or None)
+        namespace = command.namespace(collection)
+        search = TransactionQueryState(request, size.total or None)
         if (transaction := self._transactions.find(command)) is not None:
             search.write_count = len(transaction.writes)
         run = partial(self._run_find, command.database, collection, search)
@@ -355,7 +360,7 @@ class ReadCommands:
     ) -> Body:
         """Run a find as a pipeline, so that its result is computed once for all batches."""
         reject_text_on_view(request.kind, request.query)
-        stages = find_to_pipeline(request.body, request.query.skip, size.first if size.is_single else size.limit)
+        stages = find_to_pipeline(request.body, request.query.skip, size.total)
         page = await self._run_on_view(command, collection, stages, request.body)
         return await open_pipeline_cursor(self._sources, command, collection, page, size.batch)
 

@@ -46,7 +46,7 @@ class EntryScan(Record):
         """Skip ahead to a value key (the new start, or the new stop in a reverse scan). The next chunk reads `size`
         entries.
         """
-        self._edge, self._size, self._wanted = edge, size, self._wanted and 0
+        self._edge, self._size, self._wanted = edge, size, None if self._wanted is None else 0
 
     def iter_chunks(
         self, ranges: Sequence[KeyRange], *, reverse: bool = False, after: tuple[bytes, bytes] | None = None
@@ -93,7 +93,7 @@ class EntryScan(Record):
     def _choose_next_read(self, ranges: Sequence[KeyRange], left: int, reverse: bool) -> tuple[int, Sequence[KeyRange]]:
         """Return the size of the next chunk, and its ranges in reading order. `left` counts the unfinished ranges."""
         if wanted := self._wanted:
-            size = wanted if wanted < CHUNK_SIZE_MAX else CHUNK_SIZE_MAX
+            size = min(wanted, CHUNK_SIZE_MAX)
             self._wanted = wanted - size
         else:
             # A query with a limit stops in the middle of a chunk, and wastes the rest of it. So grow its chunks
@@ -107,7 +107,7 @@ class EntryScan(Record):
     def _slow_down(self) -> None:
         """Continue in a thread and in short chunks after a long key, because its neighbours are probably long too."""
         self._counters.budget.on_loop = False
-        self._size, self._wanted = 2, self._wanted and 0
+        self._size, self._wanted = 2, None if self._wanted is None else 0
 
     def _read_ids(
         self, ranges: Sequence[KeyRange], count: int, after: tuple[bytes, bytes] | None, reverse: bool

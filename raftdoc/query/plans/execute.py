@@ -177,7 +177,7 @@ def _needs_only_id_keys(plan: Plan) -> bool:
     """Return whether a plan scans an index, and neither tests, sorts nor returns the values in its entries."""
     if plan.index is None or plan.key_filter is not None or plan.is_covered:
         return False
-    return plan.is_in_key_order and not (plan.are_points and plan.index.unique)
+    return plan.is_in_key_order and not plan.has_unique_points
 
 
 def _run_after_skipping_keys(

@@ -53,7 +53,7 @@ _NO_POSITION: Final = CursorPosition("p", 0, b"", b"")
 
 
 class _InputNeeds(NamedTuple):
-    """What the stages after a head need from it. This is decided once for a prepared pipeline."""
+    """What a pipeline's later stages need from its leading query. Computed once for each prepared pipeline."""
 
     counting: tuple[Document, list[str]] | None = None
     """The result of `_parse_count_only_stage` for the first of the stages."""

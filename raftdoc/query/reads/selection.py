@@ -140,14 +140,9 @@ class PlanExecution(Record):
         self, after: CursorPosition | None, skip: RowSkipper | None = None, sink: DocumentSink | None = None
     ) -> Rows:
         """Yield the rows of the plan after a position, without those that are skipped or that go to `sink`."""
-        plans, query, reader, counters, row_count = (
-            self._plans,
-            self._query,
-            self._reader,
-            self._counters,
-            self.row_count,
-        )
-        plan, filter, context = plans.chosen, query.filter, self._context
+        reader, context, counters = self._reader, self._context, self._counters
+        plans, query, row_count = self._plans, self._query, self.row_count
+        plan, filter = plans.chosen, query.filter
         if plans.search is not None:
             counters.begin_plan(plan)
             rows = plans.search.rows(reader, context, counters, after)

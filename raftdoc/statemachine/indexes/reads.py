@@ -127,7 +127,10 @@ def parse_entries(index: CollectionIndex, pairs: Iterable[tuple[bytes, Any]]) ->
 
 
 def parse_id_keys(index: IndexDefinition, length: int, pairs: Iterable[tuple[bytes, bytes]]) -> list[bytes]:
-    """Like `parse_entries`, but return only the id keys, in half of the time. `length` is that of the keys' prefix."""
+    """Return only the id keys of stored entries, which is twice as fast as `parse_entries`.
+
+    `length` is the length of the index's key prefix.
+    """
     if index.unique:
         return [value[2 : 2 + (value[0] << 8 | value[1])] for _, value in pairs]
     return [key[-((len(key) - length - (value[0] << 8 | value[1])) & LENGTH_MASK) :] for key, value in pairs]
