@@ -22,6 +22,36 @@ from raftdoc.statemachine.documents.update_steps import ReturnDocument
 
 _TARGET_FIELD: Final = "pinned_id"
 """The name of `FilterUpdateResult.target_id` between nodes."""
+SENT_SPEC_FIELDS: Final = (
+    "filter",
+    "update",
+    "array_filters",
+    "is_delete",
+    "upsert",
+    "multi",
+    "atomic",
+    "sort",
+    "answer",
+    "projection",
+    "new_id",
+    "named",
+    "if_match",
+    "bytes_max",
+    "is_share",
+    "collection_id",
+    "own_filter",
+    "is_refusal_final",
+    "refusal",
+    "following",
+    "is_ordered",
+    "collation",
+    "covered",
+    "stops_at_rejection",
+)
+"""The fields of an `UpdateSpec` that are sent to other nodes.
+
+A node rejects a field that it does not know, so a new one may be sent only from a new cluster version on.
+"""
 
 
 class ShardMatch(NamedTuple):
@@ -65,8 +95,7 @@ def _encode_spec(arguments: Sequence[Any]) -> MsgpackValue:
 
 
 def _spec_to_fields(spec: UpdateSpec) -> MsgpackValue:
-    members = {name: getattr(spec, name) for name in spec.__struct_fields__}
-    del members["is_new_id_random"], members["is_short"]
+    members = {name: getattr(spec, name) for name in SENT_SPEC_FIELDS}
     members["following"] = [_spec_to_fields(each) for each in spec.following]
     if spec.named is NULL_ID:
         members |= {"named": None, "names_null": True}

@@ -160,7 +160,7 @@ class WriteCommands:
             is_refusal_final=True,
             bytes_max=self._bytes_max,
             collation=command.collation(),
-            is_short=command.size <= QUERY_PARSED_AT_ONCE_BYTES_MAX,
+            is_short=command.is_short,
         )
         _check_upsert(wanted)
         command.request = command.request._replace(now_ms=now_ms if isinstance(wanted.update, list) else None)
@@ -221,7 +221,7 @@ def parse_update_statement(
         stops_at_rejection=is_multi,
         bytes_max=bytes_max,
         collation=parse_driver_collation(asked["collation"]) if "collation" in asked else None,
-        is_short=command.size <= QUERY_PARSED_AT_ONCE_BYTES_MAX,
+        is_short=command.is_short,
     )
     _check_upsert(wanted)
     if isinstance(wanted.update, list):
@@ -255,7 +255,7 @@ def parse_delete_statement(
         sort=sort,
         is_refusal_final=limit == 1,
         collation=collation,
-        is_short=command.size <= QUERY_PARSED_AT_ONCE_BYTES_MAX,
+        is_short=command.is_short,
     )
     return _substitute_variables(wanted, variables, now_ms)
 

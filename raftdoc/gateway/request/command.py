@@ -254,6 +254,11 @@ class MongoCommand:
         return other
 
     @property
+    def is_short(self) -> bool:
+        """Whether the command is short enough for its filters and updates to be parsed on the event loop."""
+        return self.size <= QUERY_PARSED_AT_ONCE_BYTES_MAX
+
+    @property
     def is_ordered(self) -> bool:
         """Whether the writes stop at the first error. In a transaction they always do, because an error aborts it."""
         return self.get_flag("ordered", default=True) or self.is_in_transaction
@@ -298,7 +303,7 @@ class MongoCommand:
         """
         value = self.body.get(name)
         if self.converted is None or id(value) not in self.converted:
-            if type(value) is list and self.size <= QUERY_PARSED_AT_ONCE_BYTES_MAX:
+            if type(value) is list and self.is_short:
                 return short_bson_to_json(value)
             return None if value is None else bson_to_json(value)
         # Remove the cached conversion, because the caller may modify it.
