@@ -251,5 +251,7 @@ class Feature:
     """An insert can record its generated id, so a node may pick an id that hashes to the document's own shard."""
     TIMED_TOKENS: Final = 7
     """The resume token of a change stream includes the cluster time and the stream's database and collection."""
+    UPSERT_ERRORS: Final = 7
+    """An upsert that cannot build its new document reports that error, even if another document has the id."""
     HISTORY: Final = 7
     """A database can keep history: its change log names the author of each change, and is indexed by document."""

@@ -23,6 +23,7 @@ from raftdoc.api.routes.bulk_lines import parse_write
 from raftdoc.api.routes.dependencies import Resource, RouteDependencies
 from raftdoc.api.routes.openapi_schemas import COUNT_SCHEMA, ID, Schema, array_of, optional_object_of, ref
 from raftdoc.api.routes.transactions import require_document_id
+from raftdoc.database.interactive.write_checks import check_upsert_permitted
 from raftdoc.database.statements.plan import DocumentEffect, UpdatePlan, UpdateSpec
 from raftdoc.database.statements.step import ComputedStatement, compute_statement
 from raftdoc.document import check_id, id_to_json_value
@@ -116,6 +117,8 @@ class DryRunRoutes(Resource):
             QueryBudget(on_loop=is_small and plan.is_entirely_cheap),
             request.deadline_ns,
         )
+        if result.upserted_id is not None:
+            await check_upsert_permitted(database, request, name, collection, result.upserted_id)
         members = {
             "matched": result.matched,
             "modified": result.modified,

@@ -21,7 +21,7 @@ from raftdoc.database.interactive.changes import (
 )
 from raftdoc.database.interactive.pending import TransactionQueryState, TransactionReader
 from raftdoc.database.interactive.transaction import InteractiveTransaction, UncheckedAccesses, drop_read_barriers
-from raftdoc.database.interactive.write_checks import RejectedWrite, WriteChecks
+from raftdoc.database.interactive.write_checks import RejectedWrite, WriteChecks, check_upsert_permitted
 from raftdoc.database.interactive.write_conflicts import check_conflicts
 from raftdoc.database.interactive.write_set import BufferedWrite, WriteSet
 from raftdoc.database.statements.items import BulkItem
@@ -29,7 +29,7 @@ from raftdoc.database.statements.plan import UpdatePlan, UpdateSpec, is_slow_to_
 from raftdoc.database.statements.results import FilterUpdateResult
 from raftdoc.database.store import DocumentStore
 from raftdoc.database.updates.updates import restrict_spec_to_rights
-from raftdoc.errors import AccessDenied, InvalidCursor, InvalidRequest, NotFound, RaftdocError, TooLarge
+from raftdoc.errors import AccessDenied, DuplicateKey, InvalidCursor, InvalidRequest, NotFound, RaftdocError, TooLarge
 from raftdoc.levels import Feature
 from raftdoc.limits import LIST_BYTES_MAX, LIST_LIMIT_MAX, MIB
 from raftdoc.node.parser import InputParser
@@ -107,8 +107,12 @@ class StatementBuffer:
         writes = [write for statement in computed for write in statement.writes]
         if (rejected := await self._buffer_writes(writes)) is not None:
             ends = accumulate([len(statement.writes) for statement in computed])
-            if not (computed := computed[: bisect_right([*ends], rejected.position)]):
+            if not (valid_count := bisect_right([*ends], rejected.position)):
+                if isinstance(rejected.error, DuplicateKey) and (id := computed[0].result.upserted_id) is not None:
+                    names = self._transaction.database, self._collection
+                    await check_upsert_permitted(self._database, self._request, *names, id)
                 raise rejected.error
+            del computed[valid_count:]
         first, *following = [statement.result for statement in computed]
         first.following = following
         return first

@@ -172,6 +172,7 @@ class StepApplier:
         if guards is not None and kind != StepKind.INSERT and guards.is_unwritable(self._name, old):
             if creates_document(step):
                 # An upsert may not see the document, but cannot reuse its id either, so deny access.
+                self._check_upserted_document(step)
                 raise guards.build_denial(self._name)
             if guards.is_hidden(self._name, old):
                 return NOT_FOUND, None
@@ -179,9 +180,11 @@ class StepApplier:
             return (DUPLICATE_ID, None) if old is not None else self._store(collection, id_key, None, step[2])
         expected, argument = step[2], step[3]
         if expected is not None and expected != revision_of(old):
+            if expected == 0:
+                self._check_upserted_document(step)
             return STALE, None
         if kind == StepKind.UPDATE:
-            return self._update(collection, id_key, old, argument, answer, step[4])
+            return self._update(collection, step, old, answer)
         if kind == StepKind.DELETE:
             return self._delete(collection, id_key, old, argument, answer)
         assert kind in (StepKind.REPLACE, StepKind.UPDATED), kind
@@ -191,29 +194,23 @@ class StepApplier:
         return self._store(collection, id_key, old, argument, answer, operation)
 
     def _update(
-        self,
-        collection: Collection | None,
-        id_key: bytes,
-        old: bytes | None,
-        number: int,
-        answer: ReturnDocument,
-        base: bytes | None,
+        self, collection: Collection | None, step: WriteStep, old: bytes | None, answer: ReturnDocument
     ) -> tuple[StepResult, bytes | None]:
+        _, id_key, _, number, base = step
         change = self.get_parsed_change(number)
         if old is None:
             if base is None:
                 return NOT_FOUND, None
+            created = change.apply_to(orjson.loads(base), is_insert=True) or base
             if self._target.routes:
-                # Check for a duplicate id first, so that this error precedes an invalid update's, as it does without
-                # shards.
+                # Report a duplicate id before the document is validated, as without shards.
                 check_id_not_elsewhere(self._target, self._name, id_key)
-            return self._store(
-                collection, id_key, None, change.apply_to(orjson.loads(base), is_insert=True) or base, answer
-            )
+            return self._store(collection, id_key, None, created, answer)
         body = old[DOCUMENT_HEADER.size :]
         after = change.apply_to_stored(body, self._target.staged.charge_effort)
         if after is None:
             # A document with this id exists but does not match the guard, so an upsert would create a duplicate.
+            self._check_upserted_document(step)
             return (NOT_FOUND if base is None else DUPLICATE_ID), None
         if after is body:
             return self._leave_unchanged(old, answer)
@@ -221,6 +218,15 @@ class StepApplier:
         if stored is not after and stored == body:
             return self._leave_unchanged(old, answer)
         return self._write(collection, id_key, old, stored, answer, change.operation_for(stored))
+
+    def _check_upserted_document(self, step: WriteStep) -> None:
+        """Raise the error of an upsert that cannot build its new document. Call this before reporting a taken id.
+
+        That is MongoDB's order of errors, and the only possible one for an upsert that is computed before its commit.
+        """
+        is_upsert = step[0] == StepKind.UPDATE and step[4] is not None
+        if is_upsert and self._target.staged.progress.feature_level >= Feature.UPSERT_ERRORS:
+            self.get_parsed_change(step[3]).apply_to(orjson.loads(step[4]), is_insert=True)
 
     def _store(
         self,

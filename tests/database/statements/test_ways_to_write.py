@@ -7,7 +7,7 @@ way that can express it, on the same documents.
 import asyncio
 from contextlib import AsyncExitStack
 from functools import partial
-from itertools import count
+from itertools import count, product
 from random import Random
 from typing import Any, NamedTuple
 
@@ -278,3 +278,24 @@ def test_invalid_update_of_a_missing_document_is_rejected_in_every_way(monkeypat
         outcomes = runner.run(run())
     assert {name for name, each in outcomes.items() if each != ("error", "invalid")} == {"by_transaction"}, outcomes
     assert outcomes["by_transaction"] == ("result", NotImplemented)
+
+
+@pytest.mark.parametrize(("seed", "setup"), [(0, 2), (1, 6)], ids=["hidden", "read-only in shards"])
+def test_upsert_of_a_taken_id_gets_the_same_error_in_every_way(seed, setup, monkeypatch):
+    """The user may write document 1, but not document 3. The filter matches neither."""
+    valid, invalid = {"$set": {"n": 2}}, {"$inc": {"state": 1}}
+    cases = [(1, valid, "duplicate"), (3, valid, "denied"), (1, invalid, "invalid"), (3, invalid, "invalid")]
+
+    async def run():
+        async with AsyncExitStack() as stack:
+            collection, ways = await start(stack, Random(seed), setup)
+            await collection.insert_many(DOCUMENTS)
+            for (id, update, error), method in product(cases, ["update_one", "update_many"]):
+                statement = Statement(method, {"_id": id, "team": "a", "state": "new"}, [update], {"upsert": True})
+                for name in [name for name in vars(Ways) if name[:3] == "by_"]:
+                    outcome = await observe(getattr(ways, name), statement)
+                    assert outcome in [("error", error), ("result", NotImplemented)], f"{name}: {statement}"
+            assert await collection.find({}, sort=[("_id", 1)]).to_list() == DOCUMENTS
+
+    with asyncio.Runner(loop_factory=partial(LoopbackLoop, 0, monkeypatch)) as runner:
+        runner.run(run())
