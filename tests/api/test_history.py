@@ -24,6 +24,7 @@ from raftdoc.client.migrations.runner import call_with_database, migrate_async
 from raftdoc.client.options import ClientOptions
 from raftdoc.client.transaction_run import TransactionRun
 from raftdoc.database import history
+from raftdoc.database.catalog.databases import DatabaseCatalog
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
 from raftdoc.levels import Feature
@@ -269,6 +270,28 @@ async def test_changes_from_before_the_rename_of_a_database_need_the_right_on_th
             assert await ada["shop"]["c"].find_one(at=at) == {"_id": "a", "salary": 1}
             with pytest.raises(errors.RaftdocError, match=r"renamed since|begins after"):
                 await bob["shop"]["c"].find_one(at=at)
+
+
+@pytest.mark.parametrize("parts", [1, 2])
+async def test_changes_during_the_rename_of_a_database_need_the_right_on_the_old_name(
+    world: InProcessCluster, server: HttpServer, monkeypatch: pytest.MonkeyPatch, parts: int
+) -> None:
+    async def write_and_rename(*arguments: Any) -> Any:
+        for document in ({"salary": 1}, {}):
+            await raw["c"].put("a", document)
+        return await rename(*arguments)
+
+    rename = DatabaseCatalog.rename
+    monkeypatch.setattr(DatabaseCatalog, "rename", write_and_rename)
+    await add_user(world, "ada", "root")
+    await add_user(world, "bob", grants=parse_grants([{"database": "shop", "collection": "*", "verbs": {"read": {}}}]))
+    async with connect_as(server, "ada") as ada, connect_as(server, "bob") as bob:
+        raw = await ada.create_database("raw", {"parts": parts})
+        await raw.keep_changes(history=True)
+        await raw._caller.call("POST", "/v1/dbs/raw/rename", raw._options, body=b'{"to":"shop"}')
+        await ada["shop"]["c"].put("a", {"n": 1})
+        assert [each.document for each in await bob["shop"]["c"].history("a")] == [{"_id": "a", "n": 1}]
+        assert len(await ada["shop"]["c"].history("a")) == 3
 
 
 async def test_only_a_user_who_may_place_a_hold_can_have_changes_held(

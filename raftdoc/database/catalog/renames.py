@@ -35,9 +35,9 @@ class DatabaseRenamer:
         services: NodeServices,
         catalog: DatabaseCatalog,
         status: StatusReporter,
-        end_name: Callable[[Request, DatabaseRecord], Awaitable[None]],
+        end_name: Callable[[Request, DatabaseRecord, str], Awaitable[None]],
     ) -> None:
-        """`end_name` marks the point in each group's change log at which the database's present name ends."""
+        """`end_name` marks the point in each group's change log at which a name of the database ends."""
         self._node = services.node
         self._end_name = end_name
         self._directory = services.directory
@@ -65,27 +65,35 @@ class DatabaseRenamer:
             is_served = RESTORING_OPTION not in record.options
             if is_served:
                 await self._wait_for_no_stale_leaders(record, deadline_ns)
-                if request.caller is not None and self._node.level >= Feature.HISTORY:
-                    await self._end_name(request, record)
+                await self._hide_earlier_changes(request, record, name)
         outcome, info = await self._catalog.rename(request, name, to)
         if is_served:
             with mark_errors_applied():
-                await self._wait_until_name_retired(name, to, deadline_ns)
+                record = await self._wait_until_name_retired(name, to, deadline_ns)
+                # Safety: the old name has accepted writes since the first mark, so move the mark past them. If this is
+                # a late retry, the new name may belong to another database by now.
+                if record.group == outcome.data:
+                    await self._hide_earlier_changes(request, record, name)
         await self._status.wait_for_propagation(outcome.entry_index, deadline_ns)
         return outcome, info
 
-    async def _wait_until_name_retired(self, name: str, to: str, deadline_ns: int) -> None:
-        """Wait until no node can serve the database under its old name."""
+    async def _hide_earlier_changes(self, request: Request, record: DatabaseRecord, name: str) -> None:
+        """Restrict the changes so far to the readers of the old `name`, if the cluster has users."""
+        if request.caller is not None and self._node.level >= Feature.HISTORY:
+            await self._end_name(request, record, name)
+
+    async def _wait_until_name_retired(self, name: str, to: str, deadline_ns: int) -> DatabaseRecord:
+        """Wait until no node can serve the database under its old name. Return the record of the new name."""
         try:
-            await self._wait_for_no_stale_leaders(
-                await self._placements.fetch_record(to, deadline_ns=deadline_ns), deadline_ns
-            )
+            record = await self._placements.fetch_record(to, deadline_ns=deadline_ns)
+            await self._wait_for_no_stale_leaders(record, deadline_ns)
         except TRANSIENT_ERRORS as error:
             error.detail = (
                 f"{name} is called {to} now, but a node may still use the old name: "
                 f"do not give that name to another database yet; {error.detail}"
             )
             raise
+        return record
 
     async def _wait_for_no_stale_leaders(self, record: DatabaseRecord, deadline_ns: int) -> None:
         """Wait until no node with an outdated catalog can lead any group of the database.

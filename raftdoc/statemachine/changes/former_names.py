@@ -2,7 +2,8 @@
 
 Grants belong to names, and the change log has documents that were changed or deleted before a rename. So those changes
 are shown only to a reader who may also read the former name. A rename marks each group's log before it changes the
-catalog. If the rename then fails, the mark has the present name, and hides nothing.
+catalog. If the rename then fails, the mark has the present name, and hides nothing. Once no node serves the old
+name, the rename moves the mark past the writes that were made in the meantime.
 """
 
 from __future__ import annotations
