@@ -21,7 +21,7 @@ from raftdoc.database.updates.rpcs import CHANGE_BY_FILTER
 from raftdoc.database.updates.search import NO_LIMIT
 from raftdoc.database.writes.locator import DocumentLocator
 from raftdoc.database.writes.primary_shard import PrimaryShard
-from raftdoc.errors import DeadlineExceeded, DuplicateKey, NotFound, RaftdocError
+from raftdoc.errors import DeadlineExceeded, DuplicateKey, NotFound, RaftdocError, UpdateRefused
 from raftdoc.levels import CLUSTER_VERSION_MAX
 from raftdoc.routing.bindings import IdBinder
 from raftdoc.routing.dispatcher import RpcDispatcher
@@ -264,9 +264,11 @@ async def test_update_of_many_runs_once_if_a_split_applies_the_key_after_its_reg
                 await split(desk, 2, {"shard_key": None})
 
 
-async def test_upsert_of_an_id_in_another_shard_is_a_duplicate_before_its_update_fails(desk: Desk) -> None:
+async def test_upsert_of_an_id_in_another_shard_is_a_duplicate_unless_its_update_fails(desk: Desk) -> None:
     await desk.insert(X, A)
     with pytest.raises(DuplicateKey):
+        await desk.change({"_id": X, "tenant": B}, INCREMENT, upsert=True)
+    with pytest.raises(UpdateRefused):
         await desk.change({"_id": X, "tenant": B}, {"$inc": {"tenant": 1}}, upsert=True)
 
 
