@@ -243,15 +243,15 @@ async def test_query_that_saw_an_unfinished_commit_does_not_hold_in_an_earlier_s
     assert await query({"n": 2}) == (0, at)
 
 
-@pytest.mark.parametrize("write_count", [1, 2])
-async def test_first_query_that_a_write_overtakes_gets_a_later_snapshot_if_it_holds_there(
-    world: InProcessCluster, shop: Api, monkeypatch: pytest.MonkeyPatch, write_count: int
-) -> None:
-    accounts, take = "/v1/dbs/wide/collections/accounts", TransactionSnapshots.take_from_local_shards
+ACCOUNTS = "/v1/dbs/wide/collections/accounts"
+
+
+async def overtake_snapshots(world: InProcessCluster, shop: Api, monkeypatch: pytest.MonkeyPatch, count: int) -> None:
+    """Store an account with n = 0, and increment n right after each of the next `count` snapshots."""
     await shop("PUT", "/v1/dbs/wide", {"parts": 4})
-    await shop("PUT", f"{accounts}/docs/a", {"n": 0})
+    await shop("PUT", f"{ACCOUNTS}/docs/a", {"n": 0})
     await shop("POST", "/v1/dbs/wide/snapshots", {})
-    numbers = [*range(1, write_count + 1)]
+    numbers, take = [*range(1, count + 1)], TransactionSnapshots.take_from_local_shards
 
     async def take_then_write(*arguments: Any) -> Any:
         snapshot = await take(*arguments)
@@ -263,12 +263,30 @@ async def test_first_query_that_a_write_overtakes_gets_a_later_snapshot_if_it_ho
         return snapshot
 
     monkeypatch.setattr(TransactionSnapshots, "take_from_local_shards", take_then_write)
-    found = await shop("POST", f"{accounts}/query", {}, prefer="read-set, snapshot")
-    assert found.json()["documents"] == [{"_id": "a", "n": 1}]
-    assert (found["Raftdoc-Snapshot"] == "none") == (write_count == 2)
-    if write_count == 1:
-        again = await shop("POST", f"{accounts}/query", {"at": found["Raftdoc-Snapshot"]})
-        assert again.json()["documents"] == found.json()["documents"]
+
+
+async def test_first_query_that_a_write_overtakes_reads_its_snapshot(
+    world: InProcessCluster, shop: Api, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await overtake_snapshots(world, shop, monkeypatch, 2)
+    found = await shop("POST", f"{ACCOUNTS}/query", {}, prefer="read-set, snapshot")
+    again = await shop("POST", f"{ACCOUNTS}/query", {"at": found["Raftdoc-Snapshot"]})
+    assert found.json()["documents"] == again.json()["documents"] == [{"_id": "a", "n": 0}]
+    write = {"collection": "accounts", "replace": {"_id": "b", "document": {}}}
+    checks = [{**each, "since": found["Raftdoc-Index"]} for each in found.json()["read_set"]]
+    commit = await shop("POST", "/v1/dbs/wide/txn", {"checks": checks, "writes": [write]})
+    assert (commit.status, commit.json()["code"]) == (409, "transaction_conflict")
+
+
+@pytest.mark.parametrize("write_count", [1, 2])
+async def test_first_get_that_a_write_overtakes_gets_a_later_snapshot(
+    world: InProcessCluster, shop: Api, monkeypatch: pytest.MonkeyPatch, write_count: int
+) -> None:
+    await overtake_snapshots(world, shop, monkeypatch, write_count)
+    found = await shop("GET", f"{ACCOUNTS}/docs/a", prefer="snapshot")
+    assert found.json() == {"_id": "a", "n": 1}
+    again = await shop("POST", f"{ACCOUNTS}/query", {"at": found["Raftdoc-Snapshot"]})
+    assert again.json()["documents"] == [found.json()]
 
 
 async def test_pending_duplicate_of_a_value_in_another_shard_fails_the_read(shop: Api) -> None:

@@ -123,7 +123,8 @@ class DocumentRoutes(Resource):
         def read(request: Request) -> Awaitable[StoredDocument | None]:
             return maybe_await(self._database.get_document(request, database, collection, id))
 
-        return self._build_get_response(call, await read_and_compare(self._database, call, snapshot, read, checks_of))
+        found = await read_and_compare(self._database, call, snapshot, read, checks_of, can_read_snapshot=False)
+        return self._build_get_response(call, found)
 
     def _build_get_response(self, call: Call, document: StoredDocument | None) -> Response:
         if document is None:

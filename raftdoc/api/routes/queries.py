@@ -794,7 +794,7 @@ class QueryRoutes(Resource):
             ]
 
         await self._database.transaction_snapshots.enable_change_log(call.request, call.parameters[0])
-        return await read_and_compare(self._database, call, snapshot, run, checks_of)
+        return await read_and_compare(self._database, call, snapshot, run, checks_of, can_read_snapshot=True)
 
     async def _run_with_read_set(
         self, call: Call, request: ReadRequest[Any], run: Callable[[Request], Awaitable[T]], reading: Request

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Final, TypeVar
 
 from raftdoc.api.protocol.exchange import Call
@@ -14,7 +15,7 @@ from raftdoc.api.protocol.request_fields import parse_index_token
 from raftdoc.database.database import Database
 from raftdoc.database.snapshots.standstill import Snapshot
 from raftdoc.database.statements.commits import TransactionCheck
-from raftdoc.errors import NotFound
+from raftdoc.errors import Compacted, NotFound
 from raftdoc.ids import CATALOG_GROUP
 from raftdoc.routing.requests import Request
 
@@ -41,16 +42,24 @@ async def read_and_compare(
     token: bytes | None,
     read: Callable[[Request], Awaitable[T]],
     checks_of: Callable[[T | None], list[TransactionCheck] | None],
+    *,
+    can_read_snapshot: bool,
 ) -> T:
     """Run a read, and set its `Raftdoc-Snapshot` header. Without a `token`, it is the first read of a transaction.
 
     `checks_of` describes a result, which is None for a missing collection. It returns None if it cannot.
+    `can_read_snapshot` says whether `read` supports `Request.at`.
     """
     name, snapshots = call.parameters[0], database.transaction_snapshots
     call.request = call.request._replace(is_validated=True)
     known = None if token is None else parse_snapshot("snapshot", token)
     if token is None:
         known = await snapshots.take_from_local_shards(call.request, name) or None
+        if known and can_read_snapshot:
+            # The snapshot was taken after the request arrived, so its result is linearizable. A read of the present
+            # would have to be compared with it, and that fails whenever a prepared transaction locks a match.
+            with suppress(Compacted):
+                return await _read_in_snapshot(call, known, read)
 
     async def report(result: T | None) -> None:
         snapshot, checks = known, checks_of(result) if known else None
@@ -64,7 +73,7 @@ async def read_and_compare(
             verdict = "changed"
         else:
             verdict = format_snapshot(snapshots.adopt(call.request, name))
-        call.snapshot_header = f"Raftdoc-Snapshot: {verdict or 'none'}\r\n"
+        call.snapshot_header = _format_header(verdict or "none")
 
     try:
         result = await read(call.request)
@@ -74,3 +83,13 @@ async def read_and_compare(
         raise
     await report(result)
     return result
+
+
+async def _read_in_snapshot(call: Call, snapshot: Snapshot, read: Callable[[Request], Awaitable[T]]) -> T:
+    # Set the header first, because the error for a missing collection carries it too.
+    call.snapshot_header = _format_header(format_snapshot(snapshot))
+    return await read(call.request._replace(at=snapshot))
+
+
+def _format_header(verdict: str) -> str:
+    return f"Raftdoc-Snapshot: {verdict}\r\n"
