@@ -37,6 +37,8 @@ from raftdoc.statemachine.outcome import Idempotency, Outcome
 
 IMPOSSIBLE_REVISION: Final = 1
 """A revision that no document has, so a step that expects it changes nothing."""
+TRANSACTION_WAITS_MAX: Final = 3
+"""How many transactions one attempt waits for. It then sends its command, which later transactions cannot overtake."""
 
 
 class UpdateTask:
@@ -62,6 +64,8 @@ class UpdateTask:
             first = await self.search.query_first()
             if (self.loop.has_turn or self.loop.keeps_losing) and await self._reserve(first):
                 first = await self.search.query_first()
+            else:
+                first = await self._wait_for_transactions(first)
             return await self.search.confirm_first(first)
         except NotFound as error:
             if not self._should_create_collection(error):
@@ -69,6 +73,15 @@ class UpdateTask:
             if self.plan.can_check_search:
                 self.search.check = SearchCheck(None, SearchReadSet())
             return None
+
+    async def _wait_for_transactions(self, first: FirstMatch) -> FirstMatch:
+        """While a transaction has locked the match, wait for it and search again. Return the last search's result."""
+        group = await self.search.find_group()
+        for _ in range(TRANSACTION_WAITS_MAX):
+            if first.key is None or not await self.loop.reservation.wait_for_transaction(group, first.key):
+                break
+            first = await self.search.query_first()
+        return first
 
     async def _reserve(self, first: FirstMatch) -> bool:
         """Have the leader hold back the writes that would probably defeat this attempt. Return whether it does."""

@@ -7,6 +7,7 @@ holds. These writers take one:
 - A transaction that has lost a conflict holds its documents from before its rerun until its commit.
 - A two-phase commit that has met a lock or a hold queues for what it changes, and holds it until its decision.
 - An update that keeps losing its race holds what it has found, or the collection, until its command is applied.
+- An update whose search finds a document that a transaction holds queues for it, only to search again afterwards.
 - The rivals for the first match of a filter take turns on a key that names no document.
 
 The table is advisory. It is kept only in memory, and is lost with its leader. That costs retries, but never changes a

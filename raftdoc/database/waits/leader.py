@@ -108,6 +108,12 @@ class WaitTables:
             return False
         return holder.holds[-1].try_extend(table, documents)
 
+    def is_held_by_transaction(self, group: GroupId, document: DocumentKey) -> bool:
+        """Return whether a transaction has an advisory lock on a document. Only the group's leader can tell."""
+        replica = self._node.replicas.get(group)
+        line = replica and replica.proposals.waits.lines.get(document)
+        return bool(line and line[0].is_granted and self._by_hold[line[0]].terms.is_transaction)
+
     async def take_in(
         self, terms: HoldTerms, shares: Sequence[tuple[Replica, Sequence[DocumentKey]]], deadline_ns: int
     ) -> bool:

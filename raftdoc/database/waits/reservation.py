@@ -61,6 +61,18 @@ class DocumentReservation:
         documents = [(self._collection, key) for key in id_keys[:HELD_DOCUMENTS_MAX]]
         await self._waits.wait(self._get_writer(), self.request, {group: documents})
 
+    async def wait_for_transaction(self, group: GroupId, id_key: bytes) -> bool:
+        """If a transaction has locked a document, wait for it to end, and return True. Raises like `Waits.wait`.
+
+        The caller must then repeat its search. A command would wait for as long, and would then probably fail, because
+        the transaction has changed the document. No lock remains, so the updates that have waited can commit together.
+        """
+        if not self._waits.is_held_by_transaction(group, (self._collection, id_key)):
+            return False
+        await self.reserve(group, [id_key])
+        self.release()
+        return True
+
     async def reserve_collection(self, groups: Sequence[GroupId]) -> None:
         """Wait for an advisory lock on the whole collection in each group. Give up silently if the queue stalls."""
         documents = {group: [(self._collection, b"")] for group in groups}

@@ -85,6 +85,7 @@ class Waits:
         self._random = services.random
         self._tables = tables
         self.try_extend = tables.try_extend
+        self.is_held_by_transaction = tables.is_held_by_transaction
         self._previous = PreviousReleaseLeaders(services)
         self._open: dict[tuple[str, int], Callable[[], bool]] = {}
         """For each open transaction with locks, by session and number: a function that tests if it is still writing."""

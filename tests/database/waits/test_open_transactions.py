@@ -11,6 +11,7 @@ import pytest
 from bson import Binary, Int64
 
 from raftdoc.database.updates.cross_shard import ShardedSingleUpdates
+from raftdoc.database.updates.one_document import FirstMatchUpdate
 from raftdoc.database.waits.leader import LEASE_NS
 from raftdoc.database.waits.reservation import DocumentReservation
 from raftdoc.database.waits.rpcs import TAKE_WRITE_INTENTS
@@ -203,6 +204,27 @@ async def test_update_does_not_starve_while_transactions_keep_taking_its_match(s
     updating = asyncio.ensure_future(update())
     await asyncio.gather(updating, move())
     assert move_count < 20
+
+
+async def test_updates_whose_match_a_transaction_moves_send_no_command_that_fails(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    commit, commits = FirstMatchUpdate.commit, list[object]()
+    async with InProcessCluster(1) as world:
+        await world.database("n1").create_database(world.request(), "shop", {})
+        shop = Shop(world)
+        await shop.connect().send(insert="stock", documents=[{"_id": id, "n": int(id == "a")} for id in "ab"])
+        monkeypatch.setattr(FirstMatchUpdate, "commit", lambda *args: commits.append(args) or commit(*args))
+        mover, update = shop.connect(), {"q": {"n": 1}, "u": {"$inc": {"views": 1}}}
+        await mover.write("a", 0)
+        await mover.write("b", 1)
+        views = [asyncio.ensure_future(shop.connect().send(update="stock", updates=[update])) for _ in range(4)]
+        await let_pass(3 * LEASE_S)
+        await mover.commit()
+        assert [each["n"] for each in await asyncio.gather(*views)] == [1] * 4
+        found = await shop.connect().send(find="stock", filter={"views": 4})
+        assert [each["_id"] for each in found["cursor"]["firstBatch"]] == ["b"]
+        assert (len(commits), count_holds(world)) == (4, 0)
 
 
 @pytest.mark.parametrize("parts", [1, 3])
