@@ -179,6 +179,7 @@ class TransactionRunner:
                 await self._admission.wait_for_admission(command)
                 self._admission.check_rights(command, row)
                 transaction.check_open()
+            transaction.is_snapshot_unused = False
             await self._join_transaction(command, transaction)
             if command.name == "getMore":
                 # A cursor must not suspend between the check that it is idle and the start of its batch.

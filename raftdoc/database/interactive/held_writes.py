@@ -20,6 +20,7 @@ from raftdoc.database.interactive.changes import (
     make_shared_search,
 )
 from raftdoc.database.interactive.pending import TransactionQueryState, TransactionReader
+from raftdoc.database.interactive.runs import renew_snapshot
 from raftdoc.database.interactive.transaction import InteractiveTransaction, UncheckedAccesses, drop_read_barriers
 from raftdoc.database.interactive.write_checks import RejectedWrite, WriteChecks, check_upsert_permitted
 from raftdoc.database.interactive.write_conflicts import check_conflicts
@@ -91,9 +92,22 @@ class StatementBuffer:
         Raises:
             RaftdocError: the write would fail.
         """
+        transaction = self._transaction
+        is_first_statement = transaction.is_snapshot_unused
         await self._begin_statement()
-        if wanted.following and (unchecked := self._transaction.unchecked) and unchecked.statement_count > 1:
+        if wanted.following and (unchecked := transaction.unchecked) and unchecked.statement_count > 1:
             await yield_to_others()
+        try:
+            return await self._compute_and_buffer(wanted)
+        except WriteConflict:
+            if not (is_first_statement and transaction.failed_checks) or transaction.writes:
+                raise
+        # A write has overtaken the snapshot, but the client has seen nothing of it. So the transaction can begin again
+        # here, where it keeps the locks that it has just taken.
+        await renew_snapshot(self._database, transaction, self._request)
+        return await self._compute_and_buffer(wanted)
+
+    async def _compute_and_buffer(self, wanted: UpdateSpec) -> FilterUpdateResult:
         plans = await self._build_plans(wanted)
         may_store_time = wanted.may_store_time or any(map(attrgetter("may_store_time"), wanted.following))
         if may_store_time and self._database.level >= Feature.STATEMENT_TIMES:
@@ -189,6 +203,7 @@ class StatementBuffer:
     async def _begin_statement(self) -> None:
         """Start a statement, periodically checking for conflicts. The dispatcher does the final check."""
         transaction, request = self._transaction, self._request
+        transaction.is_snapshot_unused = False
         if (phase := transaction.read_phase) is not None:
             transaction.read_phase = None
             if phase.is_outdated:

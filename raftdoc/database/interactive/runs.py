@@ -14,9 +14,19 @@ from functools import partial
 from typing import Final
 
 from raftdoc.auth.permissions import can_see
-from raftdoc.database.interactive.aborts import SnapshotLost, TransactionAborted, WriteConflict
+from raftdoc.database.interactive.aborts import (
+    SnapshotLost,
+    TransactionAborted,
+    WriteConflict,
+    translate_snapshot_errors,
+)
 from raftdoc.database.interactive.snapshot_isolation import TransactionSnapshot
-from raftdoc.database.interactive.transaction import InteractiveTransaction, LostRuns, drop_read_barriers
+from raftdoc.database.interactive.transaction import (
+    InteractiveTransaction,
+    LostRuns,
+    UncheckedAccesses,
+    drop_read_barriers,
+)
 from raftdoc.database.snapshots.standstill import Snapshot
 from raftdoc.database.statements.commits import TransactionCheck, TransactionRead, TransactionWrite
 from raftdoc.database.store import DocumentStore
@@ -99,8 +109,26 @@ async def take_snapshot(
         return
     if at is None:
         await snapshot.take(request.subrequest(), may_pin=not transaction.has_lost_snapshot)
+        transaction.is_snapshot_unused = True
     else:
         snapshot.at = at
+
+
+async def renew_snapshot(database: DocumentStore, transaction: InteractiveTransaction, request: Request) -> None:
+    """Replace a snapshot of which the client has seen nothing, and forget what was read from it.
+
+    Raises:
+        WriteConflict: the database has just been dropped or renamed.
+    """
+    assert transaction.snapshot is not None, transaction.key
+    transaction.snapshot.close()
+    transaction.reads.clear()
+    transaction.revisions.clear()
+    transaction.failed_checks, transaction.unchecked = (), UncheckedAccesses(statement_count=1)
+    drop_read_barriers(request)
+    with translate_snapshot_errors():
+        await take_snapshot(database, transaction, request, None)
+    transaction.is_snapshot_unused = False
 
 
 async def enable_change_log_for_query(

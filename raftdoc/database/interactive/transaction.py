@@ -106,6 +106,8 @@ class InteractiveTransaction:
     """The sender of the first command, with its rights at that time."""
     snapshot: TransactionSnapshot | None = None
     """The snapshot that all reads use. None for a serializable transaction, which reads the current state."""
+    is_snapshot_unused: bool = False
+    """Whether the running command has taken the snapshot, and has not begun a write statement. It can be replaced."""
     has_lost_snapshot: bool = False
     """Whether a run has failed because of its snapshot. A rerun then takes one that any replica can serve."""
     read_phase: ReadPhase | None = field(default_factory=ReadPhase)

@@ -222,6 +222,40 @@ async def test_transaction_commits_among_a_stream_of_plain_writes(shop: Shop, ki
     assert asyncio.get_running_loop().time() - began_s < HOLD_S, "a hold had to expire"
 
 
+@pytest.mark.parametrize("reads_first", [False, True])
+@also_keyed
+async def test_plain_writes_make_a_statement_conflict_only_if_its_transaction_has_read_before(
+    shop: Shop, reads_first: bool
+) -> None:
+    buyers, conflict_count, view_count = [shop.connect() for _ in shop.world.ids], 0, 0
+
+    async def buy() -> None:
+        nonlocal conflict_count
+        for buyer in buyers * 3:
+            await let_pass(0.05)
+            buyer.begin()
+            try:
+                if reads_first:
+                    await buyer.read("a")
+                    await let_pass(0.05)
+                await buyer.run(update="stock", updates=[{"q": {"_id": "a"}, "u": {"$inc": {"n": 1}}}])
+                await buyer.commit()
+            except Conflict:
+                conflict_count += 1
+
+    async def count_views(viewer: Driver) -> None:
+        nonlocal view_count
+        while not buying.done():
+            await viewer.count_view()
+            view_count += 1
+
+    buying = asyncio.ensure_future(buy())
+    await asyncio.gather(buying, *(count_views(shop.connect()) for _ in range(4)))
+    (found,) = (await shop.connect().send(find="stock", filter={"_id": "a"}))["cursor"]["firstBatch"]
+    assert (found["n"], found["views"]) == (3 * len(buyers) - conflict_count, view_count)
+    assert bool(conflict_count) == reads_first
+
+
 @pytest.mark.parametrize("kind", ["driver", "http"])
 @also_keyed
 async def test_transaction_commits_among_a_stream_of_unordered_bulks(shop: Shop, kind: str) -> None:
@@ -368,6 +402,10 @@ async def test_first_statement_of_a_rerun_passes_the_plain_writes_that_wait_for_
         for run in range(1, RUNS_MAX + 1):
             holder.begin()
             with suppress(Conflict):
+                if run == 1:
+                    # The node would repeat a first statement that conflicts, and there would be no rerun.
+                    await holder.read("a")
+                    await let_pass(0.05)
                 await holder.write("a", 1)
                 await let_pass(0.05)
                 await holder.commit()
