@@ -224,7 +224,7 @@ class ProposalQueue:
         queued, self.queued = self.queued, []
         self.is_due = False
         held: list[Proposal] = []
-        blocked = [proposal for proposal in queued if proposal.is_blocked] if self.blocked_count else ()
+        blocked = [proposal for proposal in queued if proposal.is_blocked] if self.blocked_count else []
         if blocked:
             queued = [proposal for proposal in queued if not proposal.is_blocked]
         if self.hold is not None:
@@ -234,10 +234,39 @@ class ProposalQueue:
             weigh = partial(self._weigh_isolating_large, weigh)
         if estimate is not None:
             queued = self._throttle_long_commands(queued, estimate)
+        if blocked:
+            following, blocked = self._partition_by_commits(blocked, queued, estimate)
+            queued += following
         self.queued += held
         self.queued += blocked
         batches = split_into_batches(queued, weigh) if queued else []
         return batches if bytes_max is None else self._requeue_excess(batches, bytes_max)
+
+    def _partition_by_commits(
+        self, blocked: list[Proposal], taken: list[Proposal], estimate: Callable[[bytes], int] | None
+    ) -> tuple[list[Proposal], list[Proposal]]:
+        """Return the blocked proposals that wait only for transactions whose commits are `taken`, and the others.
+
+        The former can follow these commits immediately. Waiting for the locks to be released would cost them a log
+        entry of their own, and the next lock owner would have to wait for that entry.
+        """
+        committing = {each.ticket for each in taken if each.ticket and each.read_footprint().is_commit}
+        if not committing:
+            return [], blocked
+        following, waiting = list[Proposal](), list[Proposal]()
+        for proposal in blocked:
+            command = proposal.command
+            is_free = all(hold.ticket in committing for hold in self._find_blockers(proposal))
+            # The rules for chunks, and for large or slow commands, have already been applied to `taken`.
+            if is_free and not (
+                proposal.read_footprint().bulk or self._is_large(command) or (estimate and estimate(command))
+            ):
+                proposal.is_blocked = False
+                following.append(proposal)
+            else:
+                waiting.append(proposal)
+        self.blocked_count = len(waiting)
+        return following, waiting
 
     def _requeue_excess(self, batches: list[list[Proposal]], bytes_max: int) -> list[list[Proposal]]:
         """Return the batches up to the one that reaches `bytes_max`. The others go back to the head of the queue."""

@@ -6,8 +6,9 @@ one is waiting. Waiting holds cannot deadlock, because all queues are ordered by
 writer never waits for another writer that is known to be waiting for it.
 
 A plain write takes no hold, because its command is already computed. The command stays in the proposal queue until the
-holds that it found on arrival have ended, and it goes before all later holds. A hold does not block its owner's
-commands, which it recognizes by a string called the *ticket*. The ticket never enters the log.
+holds that it found on arrival have ended, or their owners' commits enter the log. It goes before all later holds. A
+hold does not block its owner's commands, which it recognizes by a string called the *ticket*. The ticket never enters
+the log.
 
 A writer locks a whole collection if other writes keep invalidating its search. Such a hold does not wait for open
 transactions, which may last a minute. Their further writes and their commits wait for the hold, unless it has
@@ -71,6 +72,8 @@ class Footprint(NamedTuple):
     """True for a DECIDE or DECIDE_GROUP whose transaction has locks in other groups."""
     revisions: Sequence[tuple[str, bytes, int]] = ()
     """The collection, id key and revision of each document that a transaction requires to be unchanged."""
+    is_commit: bool = False
+    """True for the commit of a transaction within one group, which is the last command of its writer."""
 
 
 def read_footprint(command: bytes) -> Footprint:
@@ -90,7 +93,8 @@ def read_footprint(command: bytes) -> Footprint:
     if op == Op.TRANSACTION:
         fields = decode(inner)
         checks = [check for check in fields.checks if check[1] == CheckKind.REVISION]
-        return Footprint(written, revisions=[(fields.collections[check[0]], *check[2:4]) for check in checks])
+        revisions = [(fields.collections[check[0]], *check[2:4]) for check in checks]
+        return Footprint(written, revisions=revisions, is_commit=True)
     is_decision = op in TRANSACTION_ENDING_OPS and bool(written and decode(inner).groups)
     return Footprint(written, bulk=unordered_bulk_key(command), is_decision=is_decision)
 

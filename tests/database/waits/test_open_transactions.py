@@ -65,6 +65,24 @@ async def test_plain_write_through_any_node_waits_for_the_transaction_that_has_w
 
 
 @unsharded
+async def test_waiting_writes_share_the_log_entry_of_the_commit_that_they_wait_for(shop: Shop) -> None:
+    def get_last_index() -> int:
+        return shop.world.database("n1").components.directory.database_replica("shop").core.last_index
+
+    owner = shop.connect()
+    await owner.write("a", 1)
+    writes = [shop.connect().send(update="stock", **PLAIN_WRITES["by id"]) for _ in shop.world.ids]
+    writing = asyncio.gather(*writes)
+    await let_pass(0.2)
+    index = get_last_index()
+    await owner.commit()
+    await writing
+    assert await shop.connect().read("a") == 31
+    await let_pass(0.2)
+    assert get_last_index() == index + 1
+
+
+@unsharded
 async def test_later_statements_extend_the_hold_of_the_first_on_the_leader(shop: Shop) -> None:
     counts = []
     for owner in [shop.connect() for _ in shop.world.ids]:
