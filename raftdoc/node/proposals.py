@@ -255,12 +255,10 @@ class ProposalQueue:
             return [], blocked
         following, waiting = list[Proposal](), list[Proposal]()
         for proposal in blocked:
-            command = proposal.command
-            is_free = all(hold.ticket in committing for hold in self._find_blockers(proposal))
-            # The rules for chunks, and for large or slow commands, have already been applied to `taken`.
-            if is_free and not (
-                proposal.read_footprint().bulk or self._is_large(command) or (estimate and estimate(command))
-            ):
+            # Chunks, large commands and slow commands have rules of their own in `take_batches`.
+            is_plain = proposal.read_footprint().bulk is None and not self._is_large(proposal.command)
+            is_free = is_plain and all(hold.ticket in committing for hold in self._find_blockers(proposal))
+            if is_free and not (estimate and estimate(proposal.command)):
                 proposal.is_blocked = False
                 following.append(proposal)
             else:

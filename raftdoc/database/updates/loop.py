@@ -42,6 +42,7 @@ class UpdateLoop:
     """Repeats an update until no concurrent write interferes. Counts the failed attempts, and owns their locks."""
 
     def __init__(self, waits: Waits, request: Request, database: str, collection: str) -> None:
+        self.waits = waits
         self.database = database
         self.collection = collection
         self.reservation = DocumentReservation(waits, request, database, collection)

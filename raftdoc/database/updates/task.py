@@ -64,7 +64,7 @@ class UpdateTask:
             first = await self.search.query_first()
             if (self.loop.has_turn or self.loop.keeps_losing) and await self._reserve(first):
                 first = await self.search.query_first()
-            else:
+            elif self.loop.waits.has_holds():
                 first = await self._wait_for_transactions(first)
             return await self.search.confirm_first(first)
         except NotFound as error:

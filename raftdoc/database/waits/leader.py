@@ -108,6 +108,9 @@ class WaitTables:
             return False
         return holder.holds[-1].try_extend(table, documents)
 
+    def has_holds(self) -> bool:
+        return bool(self._by_hold)
+
     def is_held_by_transaction(self, group: GroupId, document: DocumentKey) -> bool:
         """Return whether a transaction has an advisory lock on a document. Only the group's leader can tell."""
         replica = self._node.replicas.get(group)

@@ -85,6 +85,7 @@ class Waits:
         self._random = services.random
         self._tables = tables
         self.try_extend = tables.try_extend
+        self.has_holds = tables.has_holds
         self.is_held_by_transaction = tables.is_held_by_transaction
         self._previous = PreviousReleaseLeaders(services)
         self._open: dict[tuple[str, int], Callable[[], bool]] = {}
