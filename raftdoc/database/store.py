@@ -55,7 +55,6 @@ from raftdoc.errors import (
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index, NodeId
 from raftdoc.levels import Feature
 from raftdoc.limits import LIST_BYTES_MAX, NS_PER_MS, NS_PER_S
-from raftdoc.primitives.type_tags import TAGS
 from raftdoc.query.collections.options import (
     build_initial_options,
     build_shard_key_error,
@@ -274,11 +273,8 @@ class DocumentStore:
 
         Return the matching documents, or None if the caller must run the query. A missing collection has no documents.
         """
-        id = extract_filter_id(filter) if len(filter) == 1 and "_id" in filter else None
+        id = extract_filter_id(filter) if len(filter) == 1 else None
         if id is None:
-            for value in filter.values():
-                if type(value) is dict and TAGS.isdisjoint(value):
-                    return None
             return self.get_by_unique(request, database, collection, filter)
         if contains_string(id) and self.collations.has_default(database, collection):
             return None

@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import reduce
 from typing import Any
 
 import bson
 import pytest
 from bson.datetime_ms import DatetimeMS
-from hypothesis import example, given
+from hypothesis import given
 from hypothesis import strategies as st
 
 from raftdoc.document import with_id
 from raftdoc.errors import RaftdocError
 from raftdoc.gateway.codec.documents import convert_and_validate, to_stored_document, try_convert_batch
-from raftdoc.gateway.codec.values import DEPTH_MAX, bson_to_json, short_bson_to_json
+from raftdoc.gateway.codec.values import bson_to_json
 from raftdoc.gateway.protocol.framing import LOSSLESS_CODEC_OPTIONS
 from raftdoc.limits import DOCUMENT_BYTES_MAX, DOCUMENT_DEPTH_MAX
 from raftdoc.query.expressions.calendar import tagged_date
@@ -88,15 +87,6 @@ def test_a_batch_is_stored_as_each_of_its_documents(sent: list[dict[str, Any]], 
     if (converted := try_convert_batch(documents, bytes_max)) is not None:
         expected = [to_stored_document(each, lambda: "new", bytes_max) for each in documents]
         assert [*zip(*converted, strict=True)] == expected
-
-
-@given(st.lists(values, max_size=2))
-@example([reduce(lambda inner, _: [inner], range(DEPTH_MAX - 1), [])])
-@example([-0.0, 1e16, bson.Int64(1), bson.Int64(1 << 40), DatetimeMS(-(1 << 60))])
-@example([bson.Int64(1), {"a": 1, "$date": 2}])
-def test_a_short_value_is_converted_as_any_other(sent: list[Any]) -> None:
-    value = bson.decode(bson.encode({"": sent}), LOSSLESS_CODEC_OPTIONS)[""]
-    assert result_or_error(lambda: short_bson_to_json(value)) == result_or_error(lambda: bson_to_json(value))
 
 
 def test_a_batch_gets_its_ids_first_and_rejects_excessive_nesting() -> None:

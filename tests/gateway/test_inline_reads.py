@@ -8,7 +8,11 @@ from typing import Any
 import pytest
 
 from raftdoc.database.reads import queries
+from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.gateway.commands import batches, reads
+from raftdoc.query.filters import shapes
+from raftdoc.query.filters.normal import normalize_filter
+from raftdoc.query.reads import requests
 
 SORTS = [{}, {"_id": -1}, {"n": 1}, {"unindexed": 1}]
 SIZES = [{}, {"limit": 4}, {"limit": 9, "batchSize": 4}, {"batchSize": 0}, {"batchSize": 4, "singleBatch": True}]
@@ -50,3 +54,25 @@ async def test_the_fast_path_returns_the_batches_of_the_general_path(
     monkeypatch.setattr(reads, "_has_no_lookups", lambda _command: False)
     for command, found in zip(commands, fast, strict=True):
         assert found == await read_batches(orders.database, command), command
+
+
+async def test_a_find_that_is_no_key_lookup_normalizes_its_filter_once(
+    orders: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await orders.insert_one({"n": 1})
+    normalized: list[Any] = []
+    for module in reads, shapes:
+        monkeypatch.setattr(module, "normalize_filter", lambda spec: normalized.append(spec) or normalize_filter(spec))
+    assert await orders.find_one({"$and": [{"n": {"$eq": 1}}]}) is not None
+    assert len(normalized) == 1
+
+
+async def test_a_pipeline_that_misses_the_fast_path_is_parsed_once(
+    orders: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await orders.insert_one({"_id": 1})
+    parsed, parse = [], requests.parse_aggregate
+    monkeypatch.setattr(requests, "parse_aggregate", lambda body: parsed.append(body) or parse(body))
+    monkeypatch.setattr(DocumentReads, "try_get_leader_machine", lambda *_: None)
+    assert await (await orders.aggregate([{"$match": {"_id": 1}}])).to_list() == [{"_id": 1}]
+    assert len(parsed) == 1

@@ -721,13 +721,9 @@ class QueryRoutes(Resource):
         """
         if _is_transaction_read(call) or request.at or request.body.get("max_docs_examined") is not None:
             return None
-        asked = PreparedRead.from_request(request, work)
-        return self._database.query_fast_path(
-            call.request,
-            *validate_namespace(call.parameters),
-            asked if paging is None else asked.with_paging(paging),
-            max_time_ms=request.max_time_ms,
-        )
+        asked = PreparedRead.from_request(request, work, paging)
+        database, collection = validate_namespace(call.parameters)
+        return self._database.query_fast_path(call.request, database, collection, asked, request.max_time_ms)
 
     def _run_query(
         self,
@@ -740,7 +736,6 @@ class QueryRoutes(Resource):
         if request.body.get("max_docs_examined") is not None and not _can_see_stats(call):
             detail = f"you may read some documents of {collection} only, and max_docs_examined would tell of the others"
             raise AccessDenied(detail)
-        asked = PreparedRead.from_request(request, work)
         if request.at and not isinstance(request.at, int):
             call.request = call.request._replace(at=request.at)
         is_of_transaction = _is_transaction_read(call)
@@ -757,7 +752,7 @@ class QueryRoutes(Resource):
             self._database.run_as_given if is_of_transaction else self._database.run_query,
             database=validate_database_name(database),
             collection=validate_collection_name(collection),
-            work=asked if paging is None else asked.with_paging(paging),
+            work=PreparedRead.from_request(request, work, paging),
             max_time_ms=request.max_time_ms,
         )
         run = partial(self._run_with_read_set, call, request, query) if tells_read_set else query

@@ -6,7 +6,6 @@ from collections.abc import Callable, Sequence
 from math import isfinite
 from typing import Any, Final
 
-import bson
 import orjson
 from bson.decimal128 import Decimal128
 from bson.errors import BSONError
@@ -19,8 +18,8 @@ from raftdoc.document.json_writer import encode_each
 from raftdoc.document.strict_json import is_too_deep
 from raftdoc.document.types import check_tagged
 from raftdoc.errors import InvalidDocument, TooLarge
-from raftdoc.gateway.codec.encoding import WRAPPED_VALUE, DocumentArray, encode_document
-from raftdoc.gateway.codec.pieces import PIECE_VALUES, encode_in_pieces
+from raftdoc.gateway.codec.encoding import DocumentArray, encode_document
+from raftdoc.gateway.codec.pieces import encode_in_pieces
 from raftdoc.gateway.codec.values import JSON_CONVERTERS_BY_TYPE, bson_to_json, json_to_bson
 from raftdoc.limits import DOCUMENT_DEPTH_MAX, KIB, MONGO_MESSAGE_BYTES_MAX
 from raftdoc.primitives.type_tags import OBJECT_ID_TAG
@@ -154,18 +153,16 @@ def encode_values(values: list[Any]) -> DocumentArray:
         InvalidDocument: BSON cannot represent a value that was written over HTTP, such as a field name with a NUL.
         TooLarge: the array does not fit into a message.
     """
-    is_plain = len(values) <= PIECE_VALUES and {dict, list}.isdisjoint(map(type, values))
-    for position, value in enumerate(() if is_plain else values):
-        values[position] = json_to_bson(value)
+    for position, value in enumerate(values):
+        if type(value) is dict or type(value) is list:
+            values[position] = json_to_bson(value)
     try:
-        data = bson.encode({"": values})[WRAPPED_VALUE] if is_plain else encode_in_pieces(values)
-        array = DocumentArray(data, len(values))
+        array = DocumentArray(encode_in_pieces(values), len(values))
     except (BSONError, OverflowError) as error:
         raise InvalidDocument(f"the answer cannot be written as BSON: {str(error)[:200]}") from None
     finally:
-        while values and not is_plain:
+        while values:
             values.pop()
-        values.clear()
     if len(array.data) > MONGO_MESSAGE_BYTES_MAX:
         raise TooLarge("the answer, as BSON,", limit=MONGO_MESSAGE_BYTES_MAX, came=len(array.data))
     return array

@@ -30,7 +30,7 @@ SINGLE_ENCODE_BYTES_MAX: Final = 256 * KIB
 """A longer document is encoded in pieces. That takes twice as long, but lets other threads run in between."""
 
 _INT32: Final = struct.Struct("<i")
-WRAPPED_VALUE: Final = slice(6, -1)
+_WRAPPED_VALUE: Final = slice(6, -1)
 """The position of the value in the BSON of `{"": value}`."""
 _ONLY_ELEMENT: Final = slice(7, -1)
 """The position of the value in a BSON array with one element."""
@@ -76,7 +76,7 @@ def encode_array(texts: Sequence[bytes]) -> DocumentArray:
     try:
         if sum(map(len, texts)) > CHUNK_BYTES:
             return _join_elements([*_encode_chunks(texts)], len(texts))
-        return DocumentArray(bson.encode({"": _decode_documents(texts)})[WRAPPED_VALUE], len(texts))
+        return DocumentArray(bson.encode({"": _decode_documents(texts)})[_WRAPPED_VALUE], len(texts))
     except (BSONError, OverflowError, ValueError) as error:
         for text in texts:
             # Let the reference implementation raise, because its messages for an invalid tagged scalar and for a NUL in

@@ -15,7 +15,6 @@ from datetime import datetime, timedelta
 from types import MappingProxyType
 from typing import Any, Final
 
-import orjson
 from bson.binary import Binary
 from bson.code import Code
 from bson.datetime_ms import DatetimeMS
@@ -73,11 +72,11 @@ DEPTH_MAX: Final = 200
 _PASS_THROUGH_TYPES: Final = frozenset({str, int, bool, type(None)})
 """The types that have the same Python representation for BSON and JSON."""
 
-_SHORT_LIST_MAX: Final = 16
+_SHORT_LIST_MAX: Final = 4
+"""Up to this length, checking whether all elements have one type saves nothing."""
 _PLAIN_DECIMAL: Final = re.compile(r"(-?)([0-9]{1,17})(?:\.([0-9]{1,17}))?")
 """A decimal whose digits all fit into decimal128."""
 
-_TAG_NAME: Final = re.compile(b'"(?:%b)":' % "|".join(map(re.escape, sorted(TAGS))).encode())
 _EPOCH: Final = datetime(1970, 1, 1)
 _DATETIME_RANGE_MS: Final = range(-(1 << 45), 1 << 47)
 """Dates from the year 855 to 6429, which Python's `datetime` can represent."""
@@ -117,30 +116,6 @@ def bson_to_json(value: Any, levels_left: int = DEPTH_MAX) -> Any:
         error.pointer = f"/{escape_pointer_token(str(step))}{error.pointer or ''}"
         raise
     return made
-
-
-def short_bson_to_json(value: list[Any]) -> JsonValue:
-    """Like `bson_to_json`, but faster for a list with many nested parts, such as a pipeline.
-
-    The JSON library writes the value and reads it back. It holds the GIL meanwhile, so the value must be short.
-    """
-    tagged_count = 0
-
-    def convert(scalar: Any) -> Any:
-        nonlocal tagged_count
-        made = JSON_CONVERTERS_BY_TYPE[type(scalar)](scalar)
-        tagged_count += type(made) is dict
-        return made
-
-    try:
-        text = orjson.dumps(value, convert, orjson.OPT_PASSTHROUGH_SUBCLASS)
-    except orjson.JSONEncodeError:
-        text = b""
-    # orjson writes null for NaN and for infinity. A tag that `convert` has not made may be a reserved field name.
-    is_exact = text and b"null" not in text and len(_TAG_NAME.findall(text)) == tagged_count
-    is_shallow = text.count(b"[") < DEPTH_MAX - text.count(b"{")
-    converted: JsonValue = orjson.loads(text) if is_exact and is_shallow else bson_to_json(value)
-    return converted
 
 
 def _convert_uniform_list(values: list[Any]) -> list[Any] | None:

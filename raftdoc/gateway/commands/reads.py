@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import aclosing, suppress
 from functools import partial
-from typing import Any, Final, TypeVar
+from itertools import chain
+from typing import Any, Final, TypeAlias, TypeVar
 
 from bson.decimal128 import Decimal128
 from bson.int64 import Int64
@@ -16,7 +17,7 @@ from raftdoc.database.database import Database
 from raftdoc.database.interactive.pending import TransactionQueryState, TransactionReader
 from raftdoc.database.store import KeyLookup
 from raftdoc.document import DocumentId, JsonValue, encode_json
-from raftdoc.errors import Compacted, IsView, NotFound
+from raftdoc.errors import Compacted, InvalidQuery, IsView, NotFound
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, INVALID_NAMESPACE, INVALID_OPTIONS, TYPE_MISMATCH
 from raftdoc.gateway.change_streams.streams import CHANGE_STREAM_STAGE, ChangeStream
 from raftdoc.gateway.codec.converter import BsonBatchConverter
@@ -83,7 +84,7 @@ from raftdoc.query.reads.answers import FindResult, ReadWork, ValuesResult
 from raftdoc.query.reads.find import FindQuery
 from raftdoc.query.reads.paging import NO_LIMIT, Paging
 from raftdoc.query.reads.prepared import PreparedRead
-from raftdoc.query.reads.requests import ReadRequest
+from raftdoc.query.reads.requests import AggregateQuery, ReadRequest
 from raftdoc.query.reads.viewed import extract_result_fields, find_to_pipeline, reject_text_on_view, request_to_pipeline
 from raftdoc.query.sort import NATURAL
 from raftdoc.query.stages.stage import MALFORMED_STAGE_CODE
@@ -92,6 +93,8 @@ from raftdoc.routing.fast_path import MaybeAwaitable, maybe_await
 
 Q = TypeVar("Q")
 T = TypeVar("T")
+ParsedPipeline: TypeAlias = ReadRequest[AggregateQuery] | None
+"""The request of a pipeline, if the fast path has already parsed it."""
 
 NO_CURSOR_ID: Final = Int64(0)
 COLLECTION_STATS_STAGE: Final = "$collStats"
@@ -103,6 +106,8 @@ OPTIONS_NEEDING_PLAN: Final = (
 INDEX_BOUND_OPTIONS: Final = frozenset({"min", "max"})
 OPTIONS_NEEDING_LOOKUP: Final = frozenset({"hint", "collation"}) | INDEX_BOUND_OPTIONS | TAILABLE_OPTIONS
 """The options that depend on the collection or on the cluster version, so that only the general path handles them."""
+BRIEF_STAGES: Final = INLINE_STAGE_OPERATORS | {"$vectorSearch"}
+"""Includes all stages that a brief pipeline can have."""
 INLINE_SCALARS_MAX: Final = 1000
 """Converting this many strings or numbers to BSON takes less time than the hand-over to a thread."""
 COUNT_GROUP_STAGE: Final = {"_id": 1, "n": {"$sum": 1}}
@@ -186,19 +191,19 @@ class ReadCommands:
             return self._find_any_chunk(command, collection)
         if not isinstance(filter_, dict) or not _has_only_filter(command.body) or command.reads_snapshot:
             return self._start_find(command, collection, filter_, projection, limit)
+        is_short = command.size <= QUERY_PARSED_AT_ONCE_BYTES_MAX
+        normal = normalize_filter(filter_) if is_short else filter_
         if command.is_in_transaction and (transaction := self._transactions.get_for_running_command(command)):
             id, parsed = extract_filter_id(filter_) if len(filter_) == 1 else None, None
-            if id is None and command.size <= QUERY_PARSED_AT_ONCE_BYTES_MAX:
-                parsed = _parse_if_keyed(filter_, limit)
-                if parsed is not None:
-                    id = self._reader_of(transaction).find_key(collection, parsed, takes_any=limit == 1)
+            if id is None and is_short and _may_be_keyed(normal, limit):
+                parsed = prepare_filter(filter_, normal=normal)
+                id = self._reader_of(transaction).find_key(collection, parsed, takes_any=limit == 1)
             if id is None:
-                return self._start_find(command, collection, filter_, projection, limit)
+                return self._start_find(command, collection, filter_, projection, limit, normal)
             return self._find_in_transaction(transaction, command, filter_, limit, id, parsed)
-        normal = normalize_filter(filter_) if command.size <= QUERY_PARSED_AT_ONCE_BYTES_MAX else filter_
         found = self._database.find_by_key(command.request, command.database, collection, normal)
         if found is None:
-            return self._start_find(command, collection, filter_, projection, limit)
+            return self._start_find(command, collection, filter_, projection, limit, normal)
         if isinstance(found, list) and (
             (batch := self._converter.try_convert_inline((found[0].body,) if found else ())) is not None
         ):
@@ -245,25 +250,35 @@ class ReadCommands:
         return _build_single_batch_response(command.namespace(collection), await self.convert_to_batch(command, found))
 
     def _start_find(
-        self, command: MongoCommand, collection: str, filter_: JsonValue, projection: JsonValue, limit: int
+        self,
+        command: MongoCommand,
+        collection: str,
+        filter_: JsonValue,
+        projection: JsonValue,
+        limit: int,
+        normal: JsonValue = None,
     ) -> CommandResult:
-        """Fast path of `_find`. It needs no task and no cursor if the first slice reads the whole result."""
+        """Fast path of `_find`. It needs no task and no cursor if the first slice reads the whole result.
+
+        `normal` is the normal form of the filter, if the caller has computed it.
+        """
         if not self._can_start_inline(command):
             return self._find(command, collection, filter_, projection, limit)
         sort = command.get_json("sort") if "sort" in command.body else None
         body, size = _build_find_body(command, filter_, sort, projection), _parse_find_size(command, limit)
         is_last_page = size.batch != 0 and (size.is_single or limit == size.first)
-        request, started = requests.parse_find(body, size.first, BATCH_BYTES, is_last_page=is_last_page), None
+        request = requests.parse_find(body, size.first, BATCH_BYTES, is_last_page=is_last_page, normal_filter=normal)
+        started = paging = None
         if size.batch != 0:
             paging = find_paging(request.query, limit or NO_LIMIT, is_single=size.is_single)
             started = self._start_query(command, collection, request, answers.make_find_work, paging)
-            if started is None and not command.is_in_transaction:
-                return self._continue_find(command, collection, request, size, paging)
         if type(started) is FindResult and (response := self._try_respond_inline(command, collection, size, started)):
             return response
         if started is None and command.is_in_transaction:
             # A later page may have to see buffered writes, for which the request must state its collation.
             return self._find(command, collection, filter_, projection, limit)
+        if started is None and size.batch != 0:
+            return self._continue_find(command, collection, request, size, paging)
         return self._open_find_cursor(command, collection, request, size, started)
 
     async def _continue_find(
@@ -300,9 +315,7 @@ class ReadCommands:
     ) -> MaybeAwaitable[T] | None:
         """Fast path of `run_query`: see `QueryResultStore.query_fast_path`."""
         self.get_command_time_ms(command)
-        asked = PreparedRead.from_request(request, work)
-        if paging is not None:
-            asked = asked.with_paging(paging)
+        asked = PreparedRead.from_request(request, work, paging)
         if command.is_in_transaction and (transaction := self._transactions.get_for_running_command(command)):
             return self._reader_of(transaction).start_query(command.request, collection, asked)
         return self._database.query_fast_path(command.request, command.database, collection, asked, max_time_ms=None)
@@ -415,9 +428,7 @@ class ReadCommands:
         `has_missed` means that the caller has already tried the fast path, so it is skipped.
         """
         transaction = self._transactions.get_for_running_command(command)
-        asked = PreparedRead.from_request(request, work)
-        if paging is not None:
-            asked = asked.with_paging(paging)
+        asked = PreparedRead.from_request(request, work, paging)
         try:
             if transaction is None:
                 target = command.request, database, collection, asked
@@ -445,7 +456,9 @@ class ReadCommands:
         collection: str,
         parse: Callable[[dict[str, Any]], ReadRequest[Q]],
         body: dict[str, Any],
+        parsed: ReadRequest[Q] | None = None,
     ) -> ReadRequest[Q]:
+        """Return the request for a body. Reuse `parsed`, unless an option has been added to its body."""
         given = {name: value for name, value in body.items() if value is not None}
         if "collation" in command.body:
             given = command.with_collation(given)
@@ -453,7 +466,8 @@ class ReadCommands:
         if transaction is not None and "collation" not in given:
             default = await self._reader_of(transaction).default_collation(command.request, collection)
             given |= {} if default is None else {"collation": default}
-        request = await self._parser.run(
+        request = parsed if parsed is not None and parsed.body == given else None
+        request = request or await self._parser.run(
             partial(parse, given),
             command.size,
             command.request.deadline_ns,
@@ -513,22 +527,36 @@ class ReadCommands:
             }:
                 raise CommandRefused(f"{name} cannot be in a multi-document transaction.", NOT_SUPPORTED_IN_TRANSACTION)
         collection = _parse_aggregate_collection(command)
-        answer = None if collection is None else self._start_pipeline(command, collection, pipeline)
-        return self._aggregate(command, collection, pipeline) if answer is None else answer
+        # The gateway runs none of the stages of a brief pipeline itself.
+        if collection is not None and self._can_start_inline(command) and BRIEF_STAGES.issuperset(chain(*pipeline)):
+            return self._start_pipeline(command, collection, pipeline)
+        return self._aggregate(command, collection, pipeline)
 
-    def _start_pipeline(self, command: MongoCommand, collection: str, pipeline: list[Any]) -> CommandResult | None:
-        """Fast path of `_aggregate`, like `_start_find`. Return None if it does not apply."""
-        # A brief pipeline has none of the stages that the gateway runs itself.
-        if not (self._can_start_inline(command) and can_run_inline(pipeline, INLINE_STAGE_OPERATORS)):
-            return None
+    def _start_pipeline(self, command: MongoCommand, collection: str, pipeline: list[Any]) -> CommandResult:
+        """Fast path of `_aggregate`, like `_start_find`."""
         size = _parse_batch_size(command.cursor_options())
-        request = requests.parse_aggregate({"pipeline": pipeline})
+        try:
+            request = requests.parse_aggregate({"pipeline": pipeline})
+        except InvalidQuery:
+            if can_run_inline(pipeline, INLINE_STAGE_OPERATORS):
+                raise
+            # The general path may report it differently, for example as the filter of a count.
+            return self._aggregate(command, collection, pipeline)
         started = self._start_query(command, collection, request, answers.make_aggregate_work, FIRST_PAGE_SIZE)
         if type(started) is FindResult and started.rest is None and size != 0:
             is_last = len(started.documents) <= (size or FIRST_BATCH_DOCUMENTS)
             if is_last and (batch := self._converter.try_convert_inline(started.documents)) is not None:
                 return _build_single_batch_response(command.namespace(collection), batch)
-        return None if started is None else open_pipeline_cursor(self._sources, command, collection, started, size)
+        if started is None:
+            return self._continue_pipeline(command, collection, request, size)
+        return open_pipeline_cursor(self._sources, command, collection, started, size)
+
+    async def _continue_pipeline(
+        self, command: MongoCommand, collection: str, request: ReadRequest[AggregateQuery], size: int | None
+    ) -> Body:
+        """Run a parsed pipeline through the general query path."""
+        first = await self._run_on_collection(command, collection, request.body["pipeline"], request)
+        return await open_pipeline_cursor(self._sources, command, collection, first, size)
 
     async def _aggregate(self, command: MongoCommand, collection: str | None, pipeline: list[Any]) -> Body:
         if pipeline and CHANGE_STREAM_STAGE in pipeline[0]:
@@ -569,6 +597,12 @@ class ReadCommands:
         if pipeline and LIST_STAGE in pipeline[0]:
             found = await list_search_indexes(self._database, command, collection, pipeline[0][LIST_STAGE])
             return await run_on_documents(self._database, command, found, pipeline[1:])
+        return await self._run_on_collection(command, collection, pipeline)
+
+    async def _run_on_collection(
+        self, command: MongoCommand, collection: str, pipeline: list[Any], parsed: ParsedPipeline = None
+    ) -> FindResult:
+        """Run a pipeline on a collection or a view, and return the first page."""
         # Shards count index keys for a count, but would send a partial group of documents for this pipeline.
         counted = _extract_count_filter(pipeline)
         if counted is not None and "hint" not in command.body:
@@ -582,14 +616,16 @@ class ReadCommands:
             "hint": await self._hints.resolve_name(command, collection),
         }
         try:
-            return await self._run_pipeline_or_empty(command, collection, body)
+            return await self._run_pipeline_or_empty(command, collection, body, parsed)
         except IsView:
             return await self._run_on_view(command, collection, request_to_pipeline("aggregate", body), body)
 
-    async def _run_pipeline_or_empty(self, command: MongoCommand, collection: str, body: dict[str, Any]) -> FindResult:
+    async def _run_pipeline_or_empty(
+        self, command: MongoCommand, collection: str, body: dict[str, Any], parsed: ParsedPipeline = None
+    ) -> FindResult:
         """Run the pipeline in `body` on a collection that may not exist, and return the first page."""
         pipeline = body["pipeline"]
-        if (found := await self._run_pipeline(command, collection, body)) is not None:
+        if (found := await self._run_pipeline(command, collection, body, parsed)) is not None:
             return found
         if any("$geoNear" in stage for stage in pipeline[:1]):
             raise CommandRefused(
@@ -606,9 +642,11 @@ class ReadCommands:
         run = None if self._transactions.get_for_running_command(command) is None else run_in_transaction
         return await run_without_input(self._database, command, body, run)
 
-    async def _run_pipeline(self, command: MongoCommand, collection: str, body: dict[str, Any]) -> FindResult | None:
+    async def _run_pipeline(
+        self, command: MongoCommand, collection: str, body: dict[str, Any], parsed: ParsedPipeline = None
+    ) -> FindResult | None:
         """Run a pipeline on a collection. Return the first page, or None if the collection does not exist."""
-        request = await self._parse_request(command, collection, requests.parse_aggregate, body)
+        request = await self._parse_request(command, collection, requests.parse_aggregate, body, parsed)
         return await self.run_query(
             command, command.database, collection, request, answers.make_aggregate_work, FIRST_PAGE_SIZE
         )
@@ -699,11 +737,9 @@ def _has_no_lookups(command: MongoCommand) -> bool:
     return OPTIONS_NEEDING_LOOKUP.isdisjoint(command.body)
 
 
-def _parse_if_keyed(filter_: Body, limit: int) -> Filter | None:
-    """Parse a filter if it is cheap, and the find may be a read by a key."""
-    normal = normalize_filter(filter_)
-    is_keyed = limit == 1 or extract_filter_id(normal) is not None
-    return prepare_filter(filter_) if is_keyed and can_run_inline(normal) else None
+def _may_be_keyed(normal: Body, limit: int) -> bool:
+    """Return whether a find may be a read by a key, and its filter is cheap."""
+    return (limit == 1 or extract_filter_id(normal) is not None) and can_run_inline(normal)
 
 
 def _is_check_for_chunks(command: MongoCommand, collection: str) -> bool:

@@ -15,7 +15,7 @@ from raftdoc.document import JsonValue
 from raftdoc.document.names import parse_collection_name, parse_database_name
 from raftdoc.errors import InvalidName, RaftdocError
 from raftdoc.errors.mongo_codes import BAD_VALUE, FAILED_TO_PARSE, INVALID_NAMESPACE, INVALID_OPTIONS, TYPE_MISMATCH
-from raftdoc.gateway.codec.values import bson_to_json, short_bson_to_json
+from raftdoc.gateway.codec.values import bson_to_json
 from raftdoc.gateway.options.collations import parse_driver_collation
 from raftdoc.gateway.options.drivers import DriverQuirks
 from raftdoc.gateway.options.field_types import (
@@ -303,8 +303,6 @@ class MongoCommand:
         """
         value = self.body.get(name)
         if self.converted is None or id(value) not in self.converted:
-            if type(value) is list and self.is_short:
-                return short_bson_to_json(value)
             return None if value is None else bson_to_json(value)
         # Remove the cached conversion, because the caller may modify it.
         made: JsonValue | RaftdocError = self.converted.pop(id(value))[1]

@@ -113,13 +113,15 @@ class _Template(NamedTuple):
     has_lists: bool
 
 
-def prepare_filter(spec: JsonValue, collation: Collation | None = None, pointer: str = "/filter") -> Filter:
-    """Return the filter of a request, in normal form.
+def prepare_filter(
+    spec: JsonValue, collation: Collation | None = None, pointer: str = "/filter", *, normal: JsonValue = None
+) -> Filter:
+    """Return the filter of a request, in normal form. `normal` is `normalize_filter(spec)`, if the caller has it.
 
     Raises:
         InvalidQuery: it is not valid. The pointer refers to `spec` as it is written.
     """
-    normal = normalize_filter(spec)
+    normal = normal or normalize_filter(spec)
     if (filter := try_parse_by_shape(normal, collation, pointer)) is None:
         try:
             filter = _parse_whole(normal, collation, pointer)

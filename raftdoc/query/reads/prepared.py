@@ -28,6 +28,9 @@ from raftdoc.query.reads.selection import Selection
 
 COLLATED_READ_KINDS: Final = frozenset({"find", "count", "distinct", "aggregate", "explain"})
 """The kinds of reads that compare strings under a collation."""
+_PAGED_WORK: Final[Mapping[str, Callable[[Any, Paging], ReadWork[Any]]]] = MappingProxyType(
+    {"find": make_long_find_work, "aggregate": answers.make_aggregate_work}
+)
 
 
 def needs_default_collation(kind: str, body: Mapping[str, Any]) -> bool:
@@ -65,9 +68,12 @@ class PreparedRead(Record, Generic[ResultT]):
 
     @classmethod
     def from_request(
-        cls, request: ReadRequest[Query], work: Callable[[Query], ReadWork[ResultT]]
+        cls, request: ReadRequest[Query], work: Callable[[Query], ReadWork[ResultT]], paging: Paging | None = None
     ) -> PreparedRead[ResultT]:
-        """Return the work of a request with its description. Its query may be for a later page than the body."""
+        """Return the work of a request with its description. Its query may be for a later page than the body.
+
+        With `paging`, the result of a find or a pipeline is retained, and read in pages.
+        """
         page, query = None, request.query
         if request.kind == "find":
             assert isinstance(query, FindQuery), query
@@ -75,7 +81,8 @@ class PreparedRead(Record, Generic[ResultT]):
             page = new_tuple(PageOverride, (after, query.limit, query.bytes_max))
         elif isinstance(query, ViolationsQuery):
             page = PageOverride(None if query.after is None else query.after.encode(), query.limit, 0)
-        return cls(work(query), new_tuple(ReadSpec, (request.kind, request.body, page, request.pending)), query)
+        value = new_tuple(ReadSpec, (request.kind, request.body, page, request.pending))
+        return cls(work(query) if paging is None else _PAGED_WORK[request.kind](query, paging), value, query, paging)
 
     @property
     def can_run_inline(self) -> bool:
@@ -85,8 +92,7 @@ class PreparedRead(Record, Generic[ResultT]):
 
     def with_paging(self, paging: Paging) -> PreparedRead[Any]:
         """Return the find or pipeline with a retained, paged result."""
-        make = make_long_find_work if self.value.kind == "find" else answers.make_aggregate_work
-        return PreparedRead(make(self.query, paging), self.value, self.query, paging)
+        return PreparedRead(_PAGED_WORK[self.value.kind](self.query, paging), self.value, self.query, paging)
 
     def with_body(self, body: dict[str, Any]) -> PreparedRead[ResultT]:
         """Return the same page of the request with another body. Raises if that is not valid."""

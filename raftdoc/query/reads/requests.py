@@ -93,8 +93,7 @@ class ViolationsQuery(NamedTuple):
     """The last examined document."""
 
 
-@dataclass(slots=True)
-class AggregateQuery:
+class AggregateQuery(Record):
     selection: Selection
     """The selection of the pipeline's input: with a leading `$match`, only the documents that match it."""
     pipeline: Pipeline
@@ -127,26 +126,27 @@ class _FindFrame(NamedTuple):
 
 
 def parse_find(
-    body: Body, limit: int = LIST_LIMIT_DEFAULT, bytes_max: int = LIST_BYTES_MAX, *, is_last_page: bool = False
+    body: Body,
+    limit: int = LIST_LIMIT_DEFAULT,
+    bytes_max: int = LIST_BYTES_MAX,
+    *,
+    is_last_page: bool = False,
+    normal_filter: JsonValue = None,
 ) -> ReadRequest[FindQuery]:
     """Parse a `C/query` request. `limit` is the default if the body has none; `bytes_max` is the page size.
+
+    `normal_filter` is the normal form of the body's filter, if the caller has already computed it.
 
     Raises:
         UnknownOption, InvalidQuery: with a pointer into the body.
     """
     check_known_fields(body, FIND_FIELDS)
     cursor = _parse_cursor(body) if "cursor" in body else None
-    query = _parse_find_query(body, limit, bytes_max, is_last_page)
-    return ReadRequest(query, _parse_max_time_ms(body) if "max_time_ms" in body else None, cursor, "find", body)
-
-
-def _parse_find_query(
-    body: Body, limit: int = LIST_LIMIT_DEFAULT, bytes_max: int = LIST_BYTES_MAX, is_last_page: bool = False
-) -> FindQuery:
     slot = find_frame_slot(body | _UNFRAMED_FIELDS)
     frame: _FindFrame | None = None if slot is None else slot.entry
     collation = parse_body_collation(body) if frame is None else frame.collation
-    filter = _parse_filter_field(body, collation)
+    spec = body.get("filter")
+    filter = MATCH_ALL if spec is None else prepare_filter(spec, collation, normal=normal_filter)
     if (exact := body.get("exact_filter")) is not None:
         filter = filter.restrict_to(parse_filter(exact, "/exact_filter").validate_for_request())
     is_brief = filter.is_brief or (exact is None and can_run_inline(filter.spec))
@@ -158,8 +158,8 @@ def _parse_find_query(
             slot.entry = frame
     sort = frame.sort
     if collation is not None and sort is None and not frame.is_tailing:
-        sort = exact_id_first_sort(normalize_filter(body.get("filter")), collation)
-    return FindQuery(
+        sort = exact_id_first_sort(normalize_filter(spec), collation)
+    query = FindQuery(
         filter=filter,
         hint=frame.hint,
         require_index=frame.require_index,
@@ -173,6 +173,7 @@ def _parse_find_query(
         skip=("skip" in body and _parse_integer(body, "skip", 0, SKIP_MAX)) or 0,
         bytes_max=bytes_max,
     )
+    return ReadRequest(query, _parse_max_time_ms(body) if "max_time_ms" in body else None, cursor, "find", body)
 
 
 def _parse_find_frame(body: Body, filter: Filter, collation: Collation | None) -> tuple[Filter, _FindFrame]:
@@ -226,13 +227,10 @@ def with_page_bytes(query: FindQuery, bytes_max: int) -> FindQuery:
 def parse_count(body: Body) -> ReadRequest[Selection]:
     """Return the request of `C/count`. Raises the same errors as `parse_find`."""
     check_known_fields(body, COUNT_FIELDS)
-    return ReadRequest(
-        _parse_selection(body, _parse_filter_field(body, parse_body_collation(body))),
-        _parse_max_time_ms(body),
-        None,
-        "count",
-        body,
-    )
+    filter = _parse_filter_field(body, parse_body_collation(body))
+    # Any other field may be long, so a request with options is judged as a whole.
+    selection = _parse_selection(body, filter, filter.is_brief and len(body) == 1)
+    return ReadRequest(selection, _parse_max_time_ms(body), None, "count", body)
 
 
 def parse_violations(body: Body) -> ReadRequest[ViolationsQuery]:
@@ -293,7 +291,8 @@ def parse_explain(body: Body) -> ReadRequest[FindQuery | AggregateQuery]:
         check_known_fields(body, AGGREGATE_FIELDS)
         aggregation = parse_aggregate({**body, "pipeline": split_write_stage(body["pipeline"])[0]})
         return ReadRequest(aggregation.query, aggregation.max_time_ms, None, "explain", body)
-    return ReadRequest(_parse_find_query(body), _parse_max_time_ms(body), None, "explain", body)
+    find = parse_find(body)
+    return ReadRequest(find.query, find.max_time_ms, None, "explain", body)
 
 
 def parse_get_many(body: Body) -> ReadRequest[GetManyQuery]:
