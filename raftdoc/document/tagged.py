@@ -23,10 +23,10 @@ import binascii
 import math
 import re
 from collections.abc import Sequence
-from datetime import UTC, date, datetime
+from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
-from itertools import chain, repeat
-from operator import itemgetter, sub
+from itertools import chain
+from operator import itemgetter
 from typing import Any, Final
 
 from raftdoc.document.value import JsonValue
@@ -71,7 +71,8 @@ UTC_TIME_PATTERN: Final = re.compile(
 """The format in which drivers and this server write dates. Every Python version parses it the same way."""
 _UTC_TIME_LIST_PATTERN = re.compile(f"(?:{UTC_TIME_PATTERN.pattern} )*+")
 _EPOCH_DAY: Final = date(1970, 1, 1).toordinal()
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+MILLISECOND: Final = timedelta(milliseconds=1)
 _parse_iso_datetime: Final = datetime.fromisoformat
 _DATE_FORMAT_DESCRIPTION: Final = 'an ISO 8601 time with a zone, or {"$numberLong": "milliseconds since 1970"}'
 
@@ -241,10 +242,9 @@ def date_ms_of(value: dict[str, JsonValue]) -> int:
     content = value[DATE_TAG]
     if type(content) is str and UTC_TIME_PATTERN.fullmatch(content):
         try:
-            passed = _parse_iso_datetime(content) - _EPOCH
+            return (_parse_iso_datetime(content) - UNIX_EPOCH) // MILLISECOND
         except ValueError:
             raise _invalid_tag_error(DATE_TAG, _DATE_FORMAT_DESCRIPTION) from None
-        return passed.days * 86_400_000 + passed.seconds * 1000 + passed.microseconds // 1000
     milliseconds = _parse_date_ms(content) if isinstance(content, str) else _parse_tagged_long(content)
     if milliseconds is None or not INTEGER_MIN <= milliseconds <= INTEGER_MAX:
         raise _invalid_tag_error(DATE_TAG, _DATE_FORMAT_DESCRIPTION)
@@ -272,8 +272,7 @@ def _try_extract_utc_times(values: Sequence[Any]) -> list[str] | None:
 def try_parse_utc_times_ms(texts: list[str]) -> list[int] | None:
     """Return the Unix milliseconds of texts that match `UTC_TIME_PATTERN`, or None if a day does not exist."""
     try:
-        passed = map(sub, map(_parse_iso_datetime, texts), repeat(_EPOCH))
-        return [each.days * 86_400_000 + each.seconds * 1000 + each.microseconds // 1000 for each in passed]
+        return [(time - UNIX_EPOCH) // MILLISECOND for time in map(_parse_iso_datetime, texts)]
     except ValueError:
         return None
 

@@ -12,13 +12,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from datetime import datetime
 from functools import lru_cache
 from typing import Any, Final
 
 from raftdoc.document.json_writer import encode_json
 from raftdoc.document.key import BYTE_INVERSION_TABLE, DATE_KEY, NUMBER_KEY
 from raftdoc.document.path import MISSING, Path
+from raftdoc.document.tagged import MILLISECOND, UNIX_EPOCH
 from raftdoc.document.types import KEY_DATE, KEY_NUMBER
 from raftdoc.primitives.generated import SOURCES_MAX, compile_function, indent
 from raftdoc.primitives.type_tags import DATE_TAG, OBJECT_ID_TAG
@@ -36,9 +37,7 @@ _ENCODE_FIELD: Final = (
     r'if kind is str and "\0" not in value# and "\1" not in value#:',
     r'    key#, is_lossy# = f"\x30{value#}\0".encode(), False',
     f'elif kind is dict and len(value#) == 1 and type(text := value#.get("{DATE_TAG}")) is str and text[19::4] in UTC:',
-    "    passed = parse_time(text) - EPOCH",
-    "    ms = passed.days * 86_400_000 + passed.seconds * 1000 + passed.microseconds // 1000",
-    f"    key#, is_lossy# = pack_date({KEY_DATE}, ms + (1 << 63)), True",
+    f"    key#, is_lossy# = pack_date({KEY_DATE}, (parse_time(text) - EPOCH) // MILLISECOND + (1 << 63)), True",
     f'elif kind is dict and len(value#) == 1 and "{OBJECT_ID_TAG}" in value#:',
     f'    key#, is_lossy# = parse_hex("68" + value#["{OBJECT_ID_TAG}"]), True',
     "elif (kind is int or kind is float) and 0 < value# <= 1 << 53:",
@@ -58,7 +57,8 @@ _NAMESPACE: Final = {
     "EMPTY_ARRAY": EMPTY_ARRAY,
     "NULL_KEY": ascending_field_key(MISSING),
     "INVERSION": BYTE_INVERSION_TABLE,
-    "EPOCH": datetime(1970, 1, 1, tzinfo=UTC),
+    "EPOCH": UNIX_EPOCH,
+    "MILLISECOND": MILLISECOND,
     "LENGTHS": [*map(KEY_LENGTH.pack, range(SHORT_KEY_BYTES + 1))],
     "UTC": ("Z", ".Z"),
     "ascending_field_key": ascending_field_key,
