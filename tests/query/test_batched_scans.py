@@ -146,6 +146,16 @@ def test_a_generated_loop_selects_the_documents_that_the_general_predicate_match
         assert filter.bind_stored(None).select(bodies)[0] == expected, spec
 
 
+@pytest.mark.parametrize("text", ["", "DE", 'say "hi"', "a\\b/c", "\n\0\x1f\x7f", "Grüße \u2028 \U0001f600"])
+def test_searching_the_json_for_a_string_loses_no_match(text: str) -> None:
+    values = [text, [1, text], f"{text}x", {text: 1}, "other", None]
+    database = InProcessDatabase()
+    database.insert("c", [{"_id": n, "a": [{"b": values[n % 6]}], "c": values[n // 6]} for n in range(36)])
+    body = {"filter": {"a.b": text}}
+    found = database.read("find", READ_KINDS["find"][0](body).query, body, "c", EvaluationContext())
+    assert [orjson.loads(each)["_id"] for each in found.documents] == [n for n in range(36) if n % 6 < 2]
+
+
 @pytest.mark.parametrize("is_unique", [False, True])
 def test_scanning_only_id_keys_changes_no_page(monkeypatch: pytest.MonkeyPatch, is_unique: bool) -> None:
     random, database = Random(2), InProcessDatabase()

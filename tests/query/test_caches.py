@@ -214,6 +214,23 @@ def test_every_kind_of_index_is_chosen_once(index: Body, body_of: Any) -> None:
     assert (plans.hits.value, plans.misses.value) == (4, 1)
 
 
+def test_a_key_filter_is_bound_to_new_values_without_planning(monkeypatch: pytest.MonkeyPatch) -> None:
+    documents = [{"_id": n, "user": n % 2, "day": n // 2 % 5, "n": n % 7, "name": f"u{n % 3}"} for n in range(120)]
+    database = populate(InProcessDatabase(), documents, [{"fields": {"user": 1, "day": 1, "n": -1, "name": 1}}])
+    conditions = [
+        lambda n: {"n": n},
+        lambda n: {"n": {"$gte": n, "$lt": 9 - n % 2}, "name": f"u{n % 3}"},
+        lambda n: {"n": {"$in": [n, n + 1]}},
+    ]
+    for condition in conditions:
+        bodies = [{"filter": {"user": n % 2, **condition(n)}, "hint": "user_1_day_1_n_-1_name_1"} for n in range(7)]
+        expected, plans = [run_read(database, "find", body, None) for body in bodies], new_plan_cache()
+        run_read(database, "find", bodies[0], plans)
+        with monkeypatch.context() as patch:
+            patch.setattr(cache, "QueryShape", None)
+            assert [run_read(database, "find", body, plans) for body in bodies] == expected
+
+
 def test_shapes_that_never_repeat_do_not_evict_one_that_does() -> None:
     database, plans = orders(), new_plan_cache()
     for number in range(ENTRIES_MAX + 1):

@@ -7,9 +7,11 @@ filter.position({"_id": 1, "grades": [70, 87]}, ("grades",))          1, what th
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from itertools import compress, count, repeat
+from operator import contains
 from typing import Final
 
 import orjson
@@ -45,7 +47,7 @@ from raftdoc.query.filters.fields import fields_of_filter, iter_conjuncts
 from raftdoc.query.filters.matcher import Predicate, compile_filter
 from raftdoc.query.filters.parser import FilterParser
 from raftdoc.query.filters.position import ArrayPositions, CountCallback, find_positions, position_at
-from raftdoc.query.filters.selector import Selector, build_selector
+from raftdoc.query.filters.selector import Selector, build_selector, find_required_text
 from raftdoc.query.spec_size import LONG_QUERY_LIMITS, SizeLimits, check_spec_size
 
 
@@ -77,7 +79,7 @@ def parse_filter(
 class BoundFilter:
     """A filter with the state for one scan of stored documents. Not thread-safe."""
 
-    __slots__ = ("_context", "_decode", "_node", "_predicate", "_selector", "can_select", "filter")
+    __slots__ = ("_context", "_decode", "_node", "_predicate", "_required_text", "_selector", "can_select", "filter")
 
     def __init__(self, filter: Filter, node: FilterNode, context: EvaluationContext | None) -> None:
         """`node` is the part of `filter` to test: its root, or a subtree."""
@@ -85,6 +87,7 @@ class BoundFilter:
         self._predicate: Predicate | None = None
         self._selector: Selector | None = None
         self._decode: FieldsDecoder | None = None
+        self._required_text = b""
         self.can_select = not filter.uses_expressions and filter.fields is not None
         """Whether `select` may test documents in batches.
 
@@ -113,17 +116,30 @@ class BoundFilter:
             return None, None
         if self._selector is None:
             self._selector = build_selector(self._node)
-        if is_whole := len(bodies) < DECODED_TOGETHER_MIN:
-            documents = [*map(orjson.loads, bodies)]
-        else:
-            self._decode = self._decode or choose_fields_decoder(fields_of_filter(self._node))
-            documents = self._decode(bodies)
         loop, operands = self._selector
         try:
-            return loop.select(documents, self.matches, *operands), documents if is_whole else None
+            if len(bodies) < DECODED_TOGETHER_MIN:
+                documents = [*map(orjson.loads, bodies)]
+                return loop.select(documents, self.matches, *operands), documents
+            if self._decode is None:
+                self._decode = choose_fields_decoder(fields_of_filter(self._node))
+                self._required_text = find_required_text(self._node)
+            candidates = self._find_candidates(bodies)
+            decoded = self._decode([*map(bodies.__getitem__, candidates)])
+            return [*map(candidates.__getitem__, loop.select(decoded, self.matches, *operands))], None
         except QueryOverBudget:
             # A whole document has a larger test budget than its fields, and the query may end before this document.
             return None, None
+
+    def _find_candidates(self, bodies: list[bytes]) -> Sequence[int]:
+        """Return the positions of the documents that may match, by searching their JSON without decoding it."""
+        if not self._required_text:
+            return range(len(bodies))
+        candidates = [*compress(count(), map(contains, bodies, repeat(self._required_text)))]
+        if len(candidates) == len(bodies):
+            # The text is too common to be worth the search.
+            self._required_text = b""
+        return candidates
 
 
 class Filter:

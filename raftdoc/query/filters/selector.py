@@ -26,6 +26,7 @@ from functools import lru_cache
 from itertools import compress, count
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from raftdoc.document.json_writer import encode_json
 from raftdoc.document.path import MISSING
 from raftdoc.document.types import RANK_NULL
 from raftdoc.primitives.generated import SOURCES_MAX, compile_function, indent
@@ -125,6 +126,16 @@ def build_selector(root: FilterNode) -> Selector:
             forms.append((test, node is not whole, len(node.path)))
             operands += *node.path, types, value
     return _get_loop(tuple(forms), len(forms) == len(nodes)), operands
+
+
+def find_required_text(root: FilterNode) -> bytes:
+    """Return JSON that every matching document contains, or b"" if none is known.
+
+    A string has only one canonical form. So if a field must equal a string, the document has that form somewhere.
+    """
+    equal = [node.value for node in iter_conjuncts(root) if type(node) is Compare and node.op == "$eq"]
+    strings = [value for value in equal if type(value) is str]
+    return encode_json(max(strings, key=len)) if strings else b""
 
 
 def _compile_loop(forms: tuple[_Form, ...], *, is_whole: bool) -> Callable[..., list[int]]:

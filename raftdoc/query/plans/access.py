@@ -338,19 +338,19 @@ class AccessPaths:
         """Return the filter on keys, given that the first `ranged` fields form the ranges, and whether documents must
         be tested too.
         """
-        ranges: list[Sequence[tuple[bytes, bytes]] | None] = [None] * ranged
-        for field in fields[ranged:]:
-            bounds = None if field.is_multikey else self._field_bounds(field)
-            ranges.append(None if bounds is None else self._field_ranges(field, bounds))
-            decided = decided if bounds is None else decided + bounds.decided
-        while ranges and ranges[-1] is None:
-            ranges.pop()
+        bounds: list[_FieldBounds | None] = [None] * ranged
+        bounds += [None if field.is_multikey else self._field_bounds(field) for field in fields[ranged:]]
+        while bounds and bounds[-1] is None:
+            bounds.pop()
+        ranges = tuple([each and self._field_ranges(field, each) for field, each in zip(fields, bounds, strict=False)])
+        conditions = [() if each is None else each.conditions for each in bounds]
+        decided = decided + [condition for each in filter(None, bounds) for condition in each.decided]
         left = self._remaining_conjuncts(decided)
         nodes: list[FilterNode] = [
             each.node for each in left if each.node is not None and can_evaluate_on_index(fields, each.node)
         ]
         node = None if not nodes else nodes[0] if len(nodes) == 1 else And(tuple(nodes))
-        return KeyFilter(fields, tuple(ranges), node) if ranges or nodes else None, len(nodes) < len(left)
+        return KeyFilter(fields, ranges, node, conditions) if ranges or nodes else None, len(nodes) < len(left)
 
     # Order and values -----------------------------------------------------------------------------
 

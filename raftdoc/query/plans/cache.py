@@ -1,10 +1,11 @@
 """Caches the chosen plan by the shape of a query, so that the same query with other values need not be planned again.
 
 The *shape* is a query without its values: the structure of its conditions (including the caller's row filter), its
-sort, and the paths that it reads. A *template* is a plan without its index ranges. It records which conditions bounded
-each index field, and computes the ranges from the corresponding conditions of a later query. With a partial or a
-collated index, the values affect more than the ranges. Then only the choice of the index is cached, and the plan is
-built again. Either way, the cache returns only plans that the planner would have considered.
+sort, and the paths that it reads. A *template* is a plan without the ranges of its index and of its key filter. It
+records which conditions bounded each index field, and computes the ranges from the corresponding conditions of a later
+query. With a partial or a collated index, or a key filter that decodes keys, the values affect more than the ranges.
+Then only the choice of the index is cached, and the plan is built again. Either way, the cache returns only plans that
+the planner would have considered.
 
 A condition is *plain* if it compares a field with a scalar, or with a list of scalars. If all conditions are plain, the
 cache entry is found and filled in without building the filter's syntax tree.
@@ -19,8 +20,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator, Sequence
 from dataclasses import dataclass
-from functools import reduce
-from itertools import chain
+from functools import partial, reduce
+from itertools import chain, takewhile
 from operator import attrgetter
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
@@ -46,6 +47,8 @@ from raftdoc.query.plans.intervals import (
     key_range,
     prefix_successor,
 )
+from raftdoc.query.plans.key_filter import KeyFilter
+from raftdoc.query.plans.orders import IndexField
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.prepared_cache import SHAPE_BYTES_MAX, get_slot
@@ -67,10 +70,12 @@ KEY_CHARS_MAX: Final = 4 * SHAPE_BYTES_MAX
 
 _INEQUALITIES: Final = frozenset({"$gt", "$gte", "$lt", "$lte"})
 _LIST: Final = ("$in",)
+_EQUALITY: Final = ("$eq",)
 _PATH_OF: Final = attrgetter("path")
 _FRAME_OF: Final = attrgetter("sort", "paths", "hint", "is_ordered", "is_distinct", "has_text_ids", "needs_origins")
 """Returns the requirements that belong to the shape of a query, apart from its filter and its size."""
 
+_Sources: TypeAlias = dict[int, tuple[int, int | None]]
 PlanChooser: TypeAlias = Callable[[PlanRequirements, Conjuncts, DocumentReader], tuple[list[Plan], bool]]
 """Returns plans, the best first, and whether that one is the best for any values."""
 
@@ -138,9 +143,9 @@ class QueryShape:
         # Branches with the same paths may be factored: see `build_disjunction`.
         return branches if len({tuple(map(_PATH_OF, branch)) for branch in branches}) > 1 else []
 
-    def map_sources(self) -> dict[int, tuple[int, int | None]]:
+    def map_sources(self) -> _Sources:
         """Return the source of each condition, by its `id`: see `_FieldTemplate`."""
-        sources: dict[int, tuple[int, int | None]] = {}
+        sources: _Sources = {}
         leaf = 0
         for position, node in enumerate(self.nodes):
             conditions = self.list_conditions(position)
@@ -184,13 +189,14 @@ class _FieldTemplate(FrozenRecord, frozen=True):
     are_points: bool
     """The order in which entries are read, and whether they are merged, depends on this and on `interval_count`."""
     operators: tuple[str, ...]
-    """The operators of the field's conditions, if these are one `$in` or only inequalities, on scalars. Else empty."""
+    """The operators of the field's conditions, if they are plain: one `$in`, one `$eq` or only inequalities."""
 
     def bind(self, values: Sequence[Any], shape: QueryShape | None) -> Sequence[tuple[bytes, bytes]] | None:
         """Return the ranges for the conditions of a query, or None if their intervals are of another form."""
         sources, is_descending, operators = self.sources, self.is_descending, self.operators
-        if operators == _LIST:
-            keys = sorted(set(ascending_keys(values[sources[0][0]])))
+        if operators in (_LIST, _EQUALITY):
+            operand = values[sources[0][0]]
+            keys = sorted(set(ascending_keys(operand))) if operators == _LIST else [ascending_key(operand)]
             # A plan for a longer `$in` list also works for a shorter one. It only overestimates how many sorted ranges
             # it must merge.
             is_alike = 0 < len(keys) <= self.interval_count
@@ -221,6 +227,8 @@ class _PlanTemplate(FrozenRecord, frozen=True):
     """For each leading field that a plain equality fixes, the position of that leaf, and whether the field descends."""
     fields: tuple[_FieldTemplate, ...]
     """The bounded fields after these."""
+    filtered: tuple[_FieldTemplate | None, ...]
+    """The fields of the key filter. None stands for a field that may have any key."""
     branches: tuple[_PlanTemplate, ...]
     undecided: tuple[int, ...] = ()
     """The positions of the nodes that form the `residual` of the plan."""
@@ -228,7 +236,8 @@ class _PlanTemplate(FrozenRecord, frozen=True):
     @property
     def needs_only_values(self) -> bool:
         """Whether the filter's values suffice to compute the index ranges, without an analysis of its conditions."""
-        return all(each.operators for each in self.fields) and all(each.needs_only_values for each in self.branches)
+        fields = filter(None, self.fields + self.filtered)
+        return all(each.operators for each in fields) and all(each.needs_only_values for each in self.branches)
 
     def bind(self, filter: Filter, values: Sequence[Any], shape: QueryShape | None) -> Plan | None:
         """Return the plan for a filter with these leaf values, or None if their ranges do not fit the template."""
@@ -243,6 +252,11 @@ class _PlanTemplate(FrozenRecord, frozen=True):
             ranges = append_field_ranges(ranges, field_ranges) if ranges else field_ranges
         if ranges:
             plan.ranges = ranges
+        if self.filtered:
+            allowed = tuple([None if field is None else field.bind(values, shape) or () for field in self.filtered])
+            if () in allowed:
+                return None
+            plan.key_filter = KeyFilter(plan.fields, allowed, None)
         for template in self.branches:
             if (branch := template.bind(filter, values, shape)) is None:
                 return None
@@ -460,36 +474,49 @@ def _walk(conjuncts: Conjuncts) -> Iterator[Conjunct]:
             yield from _walk(branch)
 
 
-def _build_template(plan: Plan, shape: QueryShape, sources: dict[int, tuple[int, int | None]]) -> _PlanTemplate | None:
+def _build_template(plan: Plan, shape: QueryShape, sources: _Sources) -> _PlanTemplate | None:
     """Return the template of a plan, or None if more than its ranges depends on the values of the query."""
-    index = plan.index
-    if plan.key_filter is not None or (index is not None and not is_usable_for_any_values(index)):
+    index, key_filter = plan.index, plan.key_filter
+    decodes_keys = key_filter is not None and key_filter.node is not None
+    if decodes_keys or (index is not None and not is_usable_for_any_values(index)):
         return None
     branches = [each for branch in plan.branches if (each := _build_template(branch, shape, sources)) is not None]
     if len(branches) < len(plan.branches):
         return None
-    equalities, bounded = list[tuple[int, bool]](), list[_FieldTemplate]()
-    # Each comparison of a `$expr` comes with a test that the field is not an array. That test narrows no index range,
-    # so leave it out of the template. Safety: recognize it by its node type, not by the fact that it allows all keys. A
-    # condition such as `$not: {$gt: true}` allows all keys too, but narrows the range with another operand.
-    negated = {at: node.child for at, node in enumerate(shape.nodes) if type(node) is Not}
-    array_guards = {at for at, node in negated.items() if type(node) is TypeIs and node.is_array_test}
-    for field, bounding in zip(plan.fields, plan.bounding_conditions, strict=False):
-        own = tuple([sources[id(each)] for each in bounding])
-        own = tuple([(at, n) for at, n in own if n is None or at not in array_guards]) or own
-        forms = [_describe_plain(shape.leaves[at]) if number is None else None for at, number in own]
-        if not bounded and forms == ["$eq"]:
-            equalities.append((own[0][0], field.is_descending))
-        else:
-            intervals = reduce(intersection, [each.intervals for each in bounding])
-            count, are_values = len(intervals), are_points(intervals)
-            is_range = not are_values and _INEQUALITIES.issuperset(forms)
-            is_list = count > 0 and len(forms) == 1 and type(forms[0]) is int
-            operators = tuple(map(str, forms)) if is_range else _LIST if is_list else ()
-            bounded.append(_FieldTemplate(own, field.is_descending, count, are_values, operators))
+    build_field = partial(_build_field_template, shape, sources)
+    bounded = [*map(build_field, plan.fields, plan.bounding_conditions)]
+    fixed = [*takewhile(lambda field: field.operators == _EQUALITY, bounded)]
+    equalities = tuple([(field.sources[0][0], field.is_descending) for field in fixed])
+    tested = zip(plan.fields, () if key_filter is None else key_filter.conditions, strict=False)
+    filtered = tuple([build_field(field, conditions) if conditions else None for field, conditions in tested])
     ranges = () if plan.bounding_conditions else plan.ranges
-    bare = plan._replace(ranges=ranges, branches=(), residual=None, bounding_conditions=(), undecided=())
-    return _PlanTemplate(bare, tuple(equalities), tuple(bounded), tuple(branches))
+    bare = plan._replace(
+        ranges=ranges, key_filter=None, branches=(), residual=None, bounding_conditions=(), undecided=()
+    )
+    return _PlanTemplate(bare, equalities, tuple(bounded[len(fixed) :]), filtered, tuple(branches))
+
+
+def _build_field_template(
+    shape: QueryShape, sources: _Sources, field: IndexField, conditions: Sequence[PathCondition]
+) -> _FieldTemplate:
+    own = tuple([sources[id(each)] for each in conditions])
+    own = tuple([(at, number) for at, number in own if number is None or not _is_array_guard(shape.nodes[at])]) or own
+    forms = tuple([_describe_plain(shape.leaves[at]) if number is None else None for at, number in own])
+    intervals = reduce(intersection, [each.intervals for each in conditions])
+    count, are_values = len(intervals), are_points(intervals)
+    is_compared = forms == _EQUALITY or (not are_values and _INEQUALITIES.issuperset(forms))
+    is_list = count > 0 and len(forms) == 1 and type(forms[0]) is int
+    operators = tuple(map(str, forms)) if is_compared else _LIST if is_list else ()
+    return _FieldTemplate(own, field.is_descending, count, are_values, operators)
+
+
+def _is_array_guard(node: FilterNode) -> bool:
+    """Return whether a node tests that a field is not an array. Each comparison of a `$expr` comes with such a test.
+
+    It narrows no index range. Safety: recognize it by its node type, not by the fact that it allows all keys. A
+    condition such as `$not: {$gt: true}` allows all keys too, but narrows the range with another operand.
+    """
+    return type(node) is Not and type(node.child) is TypeIs and node.child.is_array_test
 
 
 def _choice_of(plan: Plan) -> _IndexChoice | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_left
 from collections.abc import Sequence
 from operator import itemgetter
@@ -13,27 +14,30 @@ from raftdoc.query.indexes.keys import EMPTY_ARRAY_KEY
 from raftdoc.query.indexes.searches import KeyRange
 from raftdoc.query.plans.intervals import prefix_successor
 
-_ASCENDING_LENGTHS: Final = {EMPTY_ARRAY_KEY[0]: 1} | {
+_FIXED_LENGTHS: Final = {EMPTY_ARRAY_KEY[0]: 1} | {
     each.key_byte: each.key_length for each in VALUE_TYPES if each.key_length
 }
-_FIXED_KEY_LENGTHS: Final = _ASCENDING_LENGTHS | {0xFF - tag: length for tag, length in _ASCENDING_LENGTHS.items()}
-"""The length of fixed-length keys, by their first byte."""
-_DOUBLE_BYTES: Final = 10
+"""The length of fixed-length keys, by their first byte in ascending order."""
+
+
+def _build_key_pattern(zero: int) -> bytes:
+    """Return the pattern of a key that has a fixed length, or is a string or a double. These two end with a zero byte.
+
+    `zero` is that byte: 0xFF in a descending key, whose bits are all inverted.
+    """
+    fixed = [rb"\x%02x.{,%d}" % (tag ^ zero, length - 1) for tag, length in _FIXED_LENGTHS.items()]
+    string = rb"\x%02x[^\x%02x]*+\x%02x" % (KEY_STRING ^ zero, zero, zero)
+    double = rb"\x%02x.{8}\x%02x" % (KEY_NUMBER ^ zero, zero)
+    return b"|".join([double, string, *fixed])
+
+
+_SIMPLE_KEY: Final = re.compile(_build_key_pattern(0x00) + b"|" + _build_key_pattern(0xFF), re.DOTALL)
 
 
 def field_end(keys: bytes, offset: int) -> int:
     """Return the offset after the key that begins at offset."""
-    tag = keys[offset]
-    length = _FIXED_KEY_LENGTHS.get(tag)
-    if length is not None:
-        return offset + length
-    # Fast path: the keys of strings and doubles end with a zero byte, which is 0xFF in a descending key.
-    zero = 0 if tag < 0x80 else 0xFF
-    if tag ^ zero == KEY_STRING and (end := keys.find(zero, offset)) >= 0:
-        return end + 1
-    if tag ^ zero == KEY_NUMBER and keys.find(zero, offset + _DOUBLE_BYTES - 1, offset + _DOUBLE_BYTES) >= 0:
-        return offset + _DOUBLE_BYTES
-    return decode_key(keys, offset)[1]
+    simple = _SIMPLE_KEY.match(keys, offset)
+    return decode_key(keys, offset)[1] if simple is None else simple.end()
 
 
 def leading_field_keys(keys: bytes, count: int, offset: int = 0) -> bytes:

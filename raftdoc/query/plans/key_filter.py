@@ -7,14 +7,17 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
+from functools import cached_property
 from operator import itemgetter
-from typing import Any, NamedTuple
+from typing import Any
 
 from raftdoc.document import decode_key
 from raftdoc.document.path import MISSING, Path
+from raftdoc.primitives.records import FrozenRecord
 from raftdoc.query.filters.ast import And, Compare, FilterNode, In, Nor, Not, Or, Regex
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.indexes.keys import decode_values
+from raftdoc.query.plans.bounds import PathCondition
 from raftdoc.query.plans.intervals import prefix_successor
 from raftdoc.query.plans.key_fields import field_end
 from raftdoc.query.plans.orders import ID_PATH, IndexField
@@ -24,12 +27,14 @@ from raftdoc.query.reader import IndexEntry
 _RANGE_START = itemgetter(0)
 
 
-class KeyFilter(NamedTuple):
+class KeyFilter(FrozenRecord, frozen=True):
     fields: tuple[IndexField, ...]
     ranges: tuple[Sequence[tuple[bytes, bytes]] | None, ...]
     """For each leading field, the ranges in which its key must lie, or None for any key."""
     node: FilterNode | None
     """An additional condition on the decoded field values."""
+    conditions: Sequence[Sequence[PathCondition]] = ()
+    """For each field in `ranges`, the conditions from which its ranges were computed: see `cache`."""
 
 
 def can_evaluate_on_index(fields: tuple[IndexField, ...], node: FilterNode) -> bool:
@@ -54,15 +59,19 @@ class KeyFilterEvaluator:
     """Runs a KeyFilter."""
 
     def __init__(self, key_filter: KeyFilter) -> None:
-        fields, self._ranges, node = key_filter
+        self._fields, self._ranges, node = key_filter.fields, key_filter.ranges, key_filter.node
         self._matches: Callable[[Any], bool] | None = None if node is None else Filter(node).bind(None)
         self._reads_id = node is not None and any(path[:1] == ID_PATH for path in paths_read_by(node) or ())
         self._is_by_key = node is None or (_is_decided_by_key(node) and not self._reads_id)
         """Whether all entries with one value key get the same verdict."""
-        plain = [field.path for field in fields if not field.is_multikey]
-        self._paths = [
+
+    @cached_property
+    def _paths(self) -> list[tuple[int, Path]]:
+        """The position and the path of each field that a partial document has."""
+        plain = [field.path for field in self._fields if not field.is_multikey]
+        return [
             (position, field.path)
-            for position, field in enumerate(fields)
+            for position, field in enumerate(self._fields)
             if not field.is_multikey and not any(_is_ancestor_path(other, field.path) for other in plain)
         ]
 
