@@ -73,7 +73,7 @@ from raftdoc.gateway.transactions.open_transactions import OpenTransaction, Tran
 from raftdoc.gateway.writes.outputs import OutputStageRunner
 from raftdoc.limits import LIST_LIMIT_MAX, QUERY_PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import InputParser
-from raftdoc.primitives.records import FrozenRecord
+from raftdoc.primitives.records import FrozenRecord, Record
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.filters.named import extract_filter_id
 from raftdoc.query.filters.normal import normalize_filter
@@ -112,6 +112,18 @@ INLINE_SCALARS_MAX: Final = 1000
 """Converting this many strings or numbers to BSON takes less time than the hand-over to a thread."""
 COUNT_GROUP_STAGE: Final = {"_id": 1, "n": {"$sum": 1}}
 """The `$group` stage that drivers use to count documents."""
+
+
+class _Find(Record):
+    """The parts of a find command that have been read before its path is chosen."""
+
+    collection: str
+    filter: JsonValue
+    projection: JsonValue
+    limit: int
+    transaction: OpenTransaction | None = None
+    prepared: Filter | None = None
+    """The filter, once it has been prepared without a collation."""
 
 
 class _FindSize(FrozenRecord, frozen=True):
@@ -189,35 +201,34 @@ class ReadCommands:
         limit = parse_integer(command.body, "limit", 0)
         if not filter_ and limit == 1 and projection == {"_id": 1} and _is_check_for_chunks(command, collection):
             return self._find_any_chunk(command, collection)
+        transaction = self._transactions.get_for_running_command(command) if command.is_in_transaction else None
+        find = _Find(collection, filter_, projection, limit, transaction)
         if not isinstance(filter_, dict) or not _has_only_filter(command.body) or command.reads_snapshot:
-            return self._start_find(command, collection, filter_, projection, limit)
+            return self._start_find(command, find)
         is_short = command.size <= QUERY_PARSED_AT_ONCE_BYTES_MAX
         normal = normalize_filter(filter_) if is_short else filter_
-        if command.is_in_transaction and (transaction := self._transactions.get_for_running_command(command)):
-            id, parsed = extract_filter_id(filter_) if len(filter_) == 1 else None, None
-            if id is None and is_short and _may_be_keyed(normal, limit):
-                parsed = prepare_filter(filter_, normal=normal)
-                id = self._reader_of(transaction).find_key(collection, parsed, takes_any=limit == 1)
-            if id is None:
-                return self._start_find(command, collection, filter_, projection, limit, normal)
-            return self._find_in_transaction(transaction, command, filter_, limit, id, parsed)
-        found = self._database.find_by_key(command.request, command.database, collection, normal)
-        if found is None:
-            return self._start_find(command, collection, filter_, projection, limit, normal)
-        if isinstance(found, list) and (
-            (batch := self._converter.try_convert_inline((found[0].body,) if found else ())) is not None
-        ):
-            return _build_single_batch_response(command.namespace(collection), batch)
-        return self._finish_find_by_key(command, collection, filter_, limit, found)
+        if transaction is not None:
+            reader, id = self._reader_of(transaction), extract_filter_id(filter_) if len(filter_) == 1 else None
+            if id is None and is_short and (limit == 1 or extract_filter_id(normal) is not None):
+                find.prepared = prepare_filter(filter_, normal=normal)
+                if find.prepared.is_brief or can_run_inline(normal):
+                    id = reader.find_key(collection, find.prepared, takes_any=limit == 1)
+            if id is not None:
+                return self._find_in_transaction(reader, command, find, id)
+        elif (found := self._database.find_by_key(command.request, command.database, collection, normal)) is not None:
+            if isinstance(found, list) and (
+                (batch := self._converter.try_convert_inline((found[0].body,) if found else ())) is not None
+            ):
+                return _build_single_batch_response(command.namespace(collection), batch)
+            return self._finish_find_by_key(command, find, found)
+        return self._start_find(command, find, normal)
 
-    async def _finish_find_by_key(
-        self, command: MongoCommand, collection: str, filter_: JsonValue, limit: int, started: KeyLookup
-    ) -> Body:
+    async def _finish_find_by_key(self, command: MongoCommand, find: _Find, started: KeyLookup) -> Body:
         found = await maybe_await(started)
         if found is None:
-            return await self._find(command, collection, filter_, None, limit)
+            return await self._find(command, find._replace(projection=None))
         documents = await self.convert_to_batch(command, [document.body for document in found])
-        return _build_single_batch_response(command.namespace(collection), documents)
+        return _build_single_batch_response(command.namespace(find.collection), documents)
 
     async def _find_any_chunk(self, command: MongoCommand, collection: str) -> Body:
         """Run the check for an empty bucket that PyMongo sends before every upload, for a caller with hidden files.
@@ -225,58 +236,49 @@ class ReadCommands:
         Try the chunks of the caller's first file, because the general path looks up all of its files.
         """
         file = await self._database.chunk_access.find_first_file(command.request, command.database, collection)
-        response = await self._find(command, collection, {"files_id": {"$eq": file}}, {"_id": 1}, 1)
-        return (
-            response if response["cursor"]["firstBatch"] else await self._find(command, collection, {}, {"_id": 1}, 1)
-        )
+        find = _Find(collection, {}, {"_id": 1}, 1)
+        response = await self._find(command, find._replace(filter={"files_id": {"$eq": file}}))
+        return response if response["cursor"]["firstBatch"] else await self._find(command, find)
 
     async def _find_in_transaction(
-        self,
-        transaction: OpenTransaction,
-        command: MongoCommand,
-        filter_: Body,
-        limit: int,
-        id: DocumentId,
-        parsed: Filter | None,
+        self, reader: TransactionReader, command: MongoCommand, find: _Find, id: DocumentId
     ) -> Body:
-        """Run a find without options as a read by id. `parsed` is its filter, unless that has only the id."""
-        pending, collection, found = self._reader_of(transaction), command.collection_name(), None
-        is_binary = parsed is None and not contains_string(id)
-        if is_binary or not await pending.default_collation(command.request, collection):
+        """Run a find without options as a read by id. Its filter must be prepared, unless that has only the id."""
+        collection, found = find.collection, None
+        is_binary = find.prepared is None and not contains_string(id)
+        if is_binary or not await reader.default_collation(command.request, collection):
             with suppress(IsView):
-                found = await pending.find_by_id(command.request, collection, id, parsed)
+                found = await reader.find_by_id(command.request, collection, id, find.prepared)
         if found is None:
-            return await maybe_await(self._start_find(command, collection, filter_, None, limit))
+            # Safety: look up the transaction again, because it may have ended during the wait.
+            again = find._replace(projection=None, transaction=self._transactions.get_for_running_command(command))
+            return await maybe_await(self._start_find(command, again))
         return _build_single_batch_response(command.namespace(collection), await self.convert_to_batch(command, found))
 
-    def _start_find(
-        self,
-        command: MongoCommand,
-        collection: str,
-        filter_: JsonValue,
-        projection: JsonValue,
-        limit: int,
-        normal: JsonValue = None,
-    ) -> CommandResult:
+    def _start_find(self, command: MongoCommand, find: _Find, normal: JsonValue = None) -> CommandResult:
         """Fast path of `_find`. It needs no task and no cursor if the first slice reads the whole result.
 
         `normal` is the normal form of the filter, if the caller has computed it.
         """
-        if not self._can_start_inline(command):
-            return self._find(command, collection, filter_, projection, limit)
+        if not _can_start_inline(command, find.transaction):
+            return self._find(command, find)
+        collection, limit, filter_ = find.collection, find.limit, find.prepared
         sort = command.get_json("sort") if "sort" in command.body else None
-        body, size = _build_find_body(command, filter_, sort, projection), _parse_find_size(command, limit)
+        body, size = _build_find_body(command, find.filter, sort, find.projection), _parse_find_size(command, limit)
+        if filter_ is None and normal is not None:
+            filter_ = prepare_filter(find.filter, normal=normal)
         is_last_page = size.batch != 0 and (size.is_single or limit == size.first)
-        request = requests.parse_find(body, size.first, BATCH_BYTES, is_last_page=is_last_page, normal_filter=normal)
+        request = requests.parse_find(body, size.first, BATCH_BYTES, is_last_page=is_last_page, filter=filter_)
         started = paging = None
         if size.batch != 0:
             paging = find_paging(request.query, limit or NO_LIMIT, is_single=size.is_single)
-            started = self._start_query(command, collection, request, answers.make_find_work, paging)
+            read = PreparedRead.from_request(request, answers.make_find_work, paging)
+            started = self._start_query(command, find.transaction, collection, read)
         if type(started) is FindResult and (response := self._try_respond_inline(command, collection, size, started)):
             return response
         if started is None and command.is_in_transaction:
             # A later page may have to see buffered writes, for which the request must state its collation.
-            return self._find(command, collection, filter_, projection, limit)
+            return self._find(command, find)
         if started is None and size.batch != 0:
             return self._continue_find(command, collection, request, size, paging)
         return self._open_find_cursor(command, collection, request, size, started)
@@ -300,30 +302,17 @@ class ReadCommands:
         batch = self._converter.try_convert_inline(page.documents) if is_last else None
         return None if batch is None else _build_single_batch_response(command.namespace(name), batch)
 
-    def _can_start_inline(self, command: MongoCommand) -> bool:
-        """Return whether a read can be parsed on the event loop, and needs no lookup before it runs."""
-        transaction = command.is_in_transaction and self._transactions.get_for_running_command(command)
-        return _has_no_lookups(command) and (not transaction or transaction.has_unsharded_snapshot)
-
     def _start_query(
-        self,
-        command: MongoCommand,
-        collection: str,
-        request: ReadRequest[Q],
-        work: Callable[[Q], ReadWork[T]],
-        paging: Paging | None = None,
+        self, command: MongoCommand, transaction: OpenTransaction | None, collection: str, read: PreparedRead[T]
     ) -> MaybeAwaitable[T] | None:
         """Fast path of `run_query`: see `QueryResultStore.query_fast_path`."""
         self.get_command_time_ms(command)
-        asked = PreparedRead.from_request(request, work, paging)
-        if command.is_in_transaction and (transaction := self._transactions.get_for_running_command(command)):
-            return self._reader_of(transaction).start_query(command.request, collection, asked)
-        return self._database.query_fast_path(command.request, command.database, collection, asked, max_time_ms=None)
+        if transaction is not None:
+            return self._reader_of(transaction).start_query(command.request, collection, read)
+        return self._database.query_fast_path(command.request, command.database, collection, read, max_time_ms=None)
 
-    async def _find(
-        self, command: MongoCommand, collection: str, filter_: JsonValue, projection: JsonValue, limit: int
-    ) -> Body:
-        asked = command.body
+    async def _find(self, command: MongoCommand, find: _Find) -> Body:
+        asked, collection, filter_ = command.body, find.collection, find.filter
         sort = command.get_json("sort") if "sort" in asked else None
         if sort is not None or "hint" in asked:
             sort = effective_sort(sort, asked.get("hint"))
@@ -331,12 +320,12 @@ class ReadCommands:
             filter_ = await self._hints.restrict_filter(command, collection, filter_)
         if not sort and "hint" in asked:
             sort = await self._hints.resolve_sort(command, collection)
-        body = _build_find_body(command, filter_, sort, projection)
+        body = _build_find_body(command, filter_, sort, find.projection)
         if "hint" in asked:
             body["hint"] = await self._hints.resolve_name(command, collection)
         if not TAILABLE_OPTIONS.isdisjoint(asked) and _is_tailable(command):
             body["tail"] = True
-        size = _parse_find_size(command, limit)
+        size = _parse_find_size(command, find.limit)
         parse = partial(requests.parse_find, limit=size.first, bytes_max=BATCH_BYTES)
         request = await self._parse_request(command, collection, parse, body)
         return await self._open_find_cursor(command, collection, request, size)
@@ -466,13 +455,13 @@ class ReadCommands:
         if transaction is not None and "collation" not in given:
             default = await self._reader_of(transaction).default_collation(command.request, collection)
             given |= {} if default is None else {"collation": default}
-        request = parsed if parsed is not None and parsed.body == given else None
-        request = request or await self._parser.run(
-            partial(parse, given),
-            command.size,
-            command.request.deadline_ns,
-            at_once_bytes=QUERY_PARSED_AT_ONCE_BYTES_MAX + bson_vector_bytes(given.get("pipeline")),
-        )
+        if parsed is not None and parsed.body == given:
+            request = parsed
+        else:
+            inline_bytes = QUERY_PARSED_AT_ONCE_BYTES_MAX + bson_vector_bytes(given.get("pipeline"))
+            request = await self._parser.run(
+                partial(parse, given), command.size, command.request.deadline_ns, at_once_bytes=inline_bytes
+            )
         if transaction is None:
             return request
         return request._replace(
@@ -527,12 +516,15 @@ class ReadCommands:
             }:
                 raise CommandRefused(f"{name} cannot be in a multi-document transaction.", NOT_SUPPORTED_IN_TRANSACTION)
         collection = _parse_aggregate_collection(command)
+        transaction = self._transactions.get_for_running_command(command)
         # The gateway runs none of the stages of a brief pipeline itself.
-        if collection is not None and self._can_start_inline(command) and BRIEF_STAGES.issuperset(chain(*pipeline)):
-            return self._start_pipeline(command, collection, pipeline)
+        if collection and _can_start_inline(command, transaction) and BRIEF_STAGES.issuperset(chain(*pipeline)):
+            return self._start_pipeline(command, transaction, collection, pipeline)
         return self._aggregate(command, collection, pipeline)
 
-    def _start_pipeline(self, command: MongoCommand, collection: str, pipeline: list[Any]) -> CommandResult:
+    def _start_pipeline(
+        self, command: MongoCommand, transaction: OpenTransaction | None, collection: str, pipeline: list[Any]
+    ) -> CommandResult:
         """Fast path of `_aggregate`, like `_start_find`."""
         size = _parse_batch_size(command.cursor_options())
         try:
@@ -542,7 +534,8 @@ class ReadCommands:
                 raise
             # The general path may report it differently, for example as the filter of a count.
             return self._aggregate(command, collection, pipeline)
-        started = self._start_query(command, collection, request, answers.make_aggregate_work, FIRST_PAGE_SIZE)
+        read = PreparedRead.from_request(request, answers.make_aggregate_work, FIRST_PAGE_SIZE)
+        started = self._start_query(command, transaction, collection, read)
         if type(started) is FindResult and started.rest is None and size != 0:
             is_last = len(started.documents) <= (size or FIRST_BATCH_DOCUMENTS)
             if is_last and (batch := self._converter.try_convert_inline(started.documents)) is not None:
@@ -737,9 +730,9 @@ def _has_no_lookups(command: MongoCommand) -> bool:
     return OPTIONS_NEEDING_LOOKUP.isdisjoint(command.body)
 
 
-def _may_be_keyed(normal: Body, limit: int) -> bool:
-    """Return whether a find may be a read by a key, and its filter is cheap."""
-    return (limit == 1 or extract_filter_id(normal) is not None) and can_run_inline(normal)
+def _can_start_inline(command: MongoCommand, transaction: OpenTransaction | None) -> bool:
+    """Return whether a read can be parsed on the event loop, and needs no lookup before it runs."""
+    return _has_no_lookups(command) and (transaction is None or transaction.has_unsharded_snapshot)
 
 
 def _is_check_for_chunks(command: MongoCommand, collection: str) -> bool:

@@ -6,6 +6,7 @@ A result reports its costs in Stats. The caller adds the elapsed time, because t
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from functools import partial
 from operator import itemgetter
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
@@ -24,11 +25,9 @@ from raftdoc.limits import (
 )
 from raftdoc.query.context import EvaluationContext, QueryBudget
 from raftdoc.query.filters.filter import MATCH_ALL
-from raftdoc.query.plans.counters import QueryCounters
-from raftdoc.query.plans.execute import MatchedRow, new_tuple
+from raftdoc.query.plans.execute import MatchedRow
 from raftdoc.query.plans.fetch import fetch_each
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
-from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.position_token import CursorPosition
 from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.reader import DocumentReader
@@ -39,20 +38,23 @@ from raftdoc.query.reads.count import execute_count
 from raftdoc.query.reads.distinct import execute_distinct
 from raftdoc.query.reads.find import (
     FindQuery,
-    FoundPage,
+    FindResult,
+    ReadStats,
     build_plan_requirements,
     check_cursor_epoch,
     choose_find_plans,
     execute_find,
 )
 from raftdoc.query.reads.head import PipelineHeadRun, decode_rows, split_pipeline_head
-from raftdoc.query.reads.paging import NO_LIMIT, PageBookmark, Pager, Paging, RemainingRows
+from raftdoc.query.reads.paging import NO_LIMIT, Pager, Paging
 from raftdoc.query.reads.requests import AggregateQuery, DistinctQuery, GetManyQuery, ViolationsQuery
 from raftdoc.query.reads.search_inputs import needs_search_inputs, resolve_search_inputs
 from raftdoc.query.reads.selection import PlanChoice, Selection, apply_row_filter
 from raftdoc.query.reads.vector_pipelines import VectorPipelineRun, is_simple_vector_search
 from raftdoc.query.stages.rewrite import optimize_stages
 from raftdoc.query.values.extent import encode_result
+
+__all__ = ["FindResult", "ReadStats"]
 
 ResultT = TypeVar("ResultT")
 ReadSteps: TypeAlias = Generator[ResultT | None, None, None]
@@ -61,32 +63,6 @@ ReadWork: TypeAlias = Callable[[DocumentReader, EvaluationContext], ReadSteps[Re
 
 COUNT_ONLY_PAGING: Final = Paging(0, 0)
 """The paging for a result that `explain` only counts. Its documents are left empty."""
-
-
-class ReadStats(NamedTuple):
-    """The costs of an answer."""
-
-    documents_examined: int
-    keys_examined: int
-    index_name: str | None
-    """The name of the index that was read, or None if documents were read directly."""
-
-    @classmethod
-    def from_counters(cls, plan: Plan, counters: QueryCounters) -> ReadStats:
-        index_name = None if counters.is_on_columns else plan.index_name
-        return new_tuple(cls, (counters.documents_examined, counters.keys_examined, index_name))
-
-
-class FindResult(NamedTuple):
-    documents: list[bytes]
-    after: CursorPosition | None
-    stats: ReadStats
-    rest: RemainingRows | PageBookmark | None = None
-    """The rest of the result, if it is already computed: see `paging`. Only set for a request with a `Paging`."""
-
-    @classmethod
-    def from_page(cls, page: FoundPage) -> FindResult:
-        return new_tuple(cls, (page.documents, page.after, ReadStats.from_counters(page.plan, page.counters), None))
 
 
 class ValuesResult(NamedTuple):
@@ -98,12 +74,7 @@ class ValuesResult(NamedTuple):
 
 def make_find_work(query: FindQuery) -> ReadWork[FindResult]:
     """Return the work of one page."""
-
-    def work(reader: DocumentReader, context: EvaluationContext) -> ReadSteps[FindResult]:
-        for page in execute_find(apply_row_filter(query, reader), reader, context):
-            yield None if page is None else FindResult.from_page(page)
-
-    return work
+    return partial(execute_find, query)
 
 
 def make_violations_work(query: ViolationsQuery) -> ReadWork[FindResult]:
@@ -228,16 +199,21 @@ def make_aggregate_work(query: AggregateQuery, paging: Paging | None = None) -> 
     """Return the work of a pipeline. Without `paging`, the response holds the whole result."""
 
     def work(reader: DocumentReader, context: EvaluationContext) -> ReadSteps[FindResult]:
-        if needs_search_inputs(query.pipeline):
+        run: PipelineHeadRun | VectorPipelineRun
+        if query.head is not None:
+            # A prepared head is an ordinary query.
+            run = PipelineHeadRun(query.head, query.selection, reader, context)
+        elif needs_search_inputs(query.pipeline):
             return work_with_search_inputs(reader, context)
-        if query.pipeline.has_source_stage:
+        elif query.pipeline.has_source_stage:
             context.own = IndexedJoinFinder(reader)
             return build_paged_result(
                 query.pipeline.run((), context), lambda: ReadStats(0, 0, None), paging, context.budget
             )
-        run = (VectorPipelineRun if is_simple_vector_search(query.pipeline) else _create_head_run)(
-            query, reader, context
-        )
+        elif is_simple_vector_search(query.pipeline):
+            run = VectorPipelineRun(query, reader, context)
+        else:
+            run = _create_head_run(query, reader, context)
         documents: Iterable[Any]
         write: Callable[[Any], bytes] = bytes
         if type(run) is PipelineHeadRun and query.head is not None and query.head.is_find:

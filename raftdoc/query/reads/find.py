@@ -1,25 +1,24 @@
 """A page of the documents that match a filter. It runs in steps, and yields None as pauses.
 
 query = parse_find(body, "")                                # of POST .../query
-for step in find(query, reader, context): ...               # None: a pause; at last a FoundPage
+for step in execute_find(query, reader, context): ...       # None: a pause; at last a FindResult
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from functools import partial
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES
 from raftdoc.document.path import Path
 from raftdoc.errors import InvalidCursor, InvalidQuery, PositionLost
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.limits import KIB, LIST_BYTES_MAX, SCAN_SLICE_BYTES
-from raftdoc.primitives.records import FrozenRecord
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.plans.counters import QueryCounters
-from raftdoc.query.plans.execute import DocumentSink, MatchedRow, Rows, RowSkipper
+from raftdoc.query.plans.execute import DocumentSink, MatchedRow, Rows, RowSkipper, new_tuple
 from raftdoc.query.plans.insertion_order import position_after_insert, sequence_number_at
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.planner import rank_all_plans
@@ -27,7 +26,15 @@ from raftdoc.query.plans.position_token import CursorPosition
 from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.projections.projection import Projection
 from raftdoc.query.reader import DocumentReader, InsertionOrder
-from raftdoc.query.reads.selection import PlanChoice, PlanExecution, Selection, choose_plans, columnar_scan_for
+from raftdoc.query.reads.paging import PageBookmark, RemainingRows
+from raftdoc.query.reads.selection import (
+    PlanChoice,
+    PlanExecution,
+    Selection,
+    apply_row_filter,
+    choose_plans,
+    columnar_scan_for,
+)
 from raftdoc.query.reads.sorted_rows import sort_top_rows
 from raftdoc.query.sort import Sort
 from raftdoc.query.values.extent import encode_result
@@ -63,13 +70,28 @@ class FindQuery(Selection, kw_only=True):
         return self.skip if self.after is None else 0
 
 
-class FoundPage(FrozenRecord, frozen=True):
+class ReadStats(NamedTuple):
+    """The costs of an answer."""
+
+    documents_examined: int
+    keys_examined: int
+    index_name: str | None
+    """The name of the index that was read, or None if documents were read directly."""
+
+    @classmethod
+    def from_counters(cls, plan: Plan, counters: QueryCounters) -> ReadStats:
+        index_name = None if counters.is_on_columns else plan.index_name
+        return new_tuple(cls, (counters.documents_examined, counters.keys_examined, index_name))
+
+
+class FindResult(NamedTuple):
     documents: list[bytes]
     """The projected documents as JSON."""
     after: CursorPosition | None
     """The position from which the next page continues, or None if this is the last page."""
-    plan: Plan
-    counters: QueryCounters
+    stats: ReadStats
+    rest: RemainingRows | PageBookmark | None = None
+    """The rest of the result, if it is already computed: see `paging`. Only set for a request with a `Paging`."""
 
 
 def choose_find_plans(
@@ -139,15 +161,17 @@ def _can_resume_from(after: CursorPosition, plan: Plan, *, is_sorted: bool) -> b
 
 def execute_find(
     query: FindQuery, reader: DocumentReader, context: EvaluationContext, plans: PlanChoice | None = None
-) -> Iterator[FoundPage | None]:
-    """Yield None as pauses, and finally the page.
+) -> Generator[FindResult | None, None, None]:
+    """Yield None as pauses, and finally the page. A caller that has chosen `plans` has applied the row filter too.
 
     Raises the errors of `choose_find_plans`, the filter and the projection.
     """
-    counters = QueryCounters(documents_max=query.documents_max, budget=context.budget)
     end = _tail_position(query, reader) if query.is_tailing else None
+    if plans is None:
+        query = apply_row_filter(query, reader)
+        plans = choose_find_plans(query, reader, None, context)
+    counters = QueryCounters(documents_max=query.documents_max, budget=context.budget)
     page = PageBuilder(query, context)
-    plans = plans or choose_find_plans(query, reader, None, context)
     skip = RowSkipper(query.effective_skip) if query.skip else None
     run, rows = ordered_rows(plans, query, reader, context, counters, skip, page)
     for row in rows:
@@ -159,7 +183,7 @@ def execute_find(
             if not page.is_closed and may_have_more_rows(rows):
                 end = stamp_with_epoch(_row_position(row, query), reader.epoch)
             break
-    yield FoundPage(page.finish(), end, run.plan, counters)
+    yield new_tuple(FindResult, (page.finish(), end, ReadStats.from_counters(run.plan, counters), None))
 
 
 class PageBuilder:

@@ -31,6 +31,7 @@ from raftdoc.query.filters.shapes import try_parse_by_shape
 from raftdoc.query.plans.inline_cost import INLINE_STAGE_OPERATORS, can_run_inline, has_short_vector
 from raftdoc.query.prepared_cache import SHAPE_BYTES_MAX, CacheSlot, get_slot, is_small_when_parsed
 from raftdoc.query.reads.head import PipelineHead, split_pipeline_head
+from raftdoc.query.reads.search_inputs import needs_search_inputs
 from raftdoc.query.spec_size import check_spec_size
 from raftdoc.query.stages.joins import Lookup
 from raftdoc.query.stages.plain import Limit, Match, Skip
@@ -65,7 +66,7 @@ class PreparedPipeline(NamedTuple):
     is_brief: bool = False
     """Whether it is known to be brief: see `plans.inline_cost`."""
     head: PipelineHead | None = None
-    """The rewritten pipeline, if it is known."""
+    """The rewritten pipeline, if it is known. It then reads its collection with an ordinary query."""
     joined: tuple[str, ...] = ()
     """The other collections that it reads, if it is brief."""
 
@@ -173,6 +174,8 @@ def _parse_frame(specs: list[Value], collation: Collation | None, positions: lis
         return PreparedPipeline(pipeline, is_brief and not joined) if is_usable else _UNUSABLE_FRAME
     if len(pipeline.stages) != len(specs):
         # The parser has added stages that pass metadata on, which shifts the positions of the filters.
+        return _UNUSABLE_FRAME
+    if needs_search_inputs(pipeline):
         return _UNUSABLE_FRAME
     return _add_head(PreparedPipeline(pipeline, is_brief, None, joined), positions)
 

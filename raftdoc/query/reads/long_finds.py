@@ -30,9 +30,8 @@ def make_long_find_work(query: FindQuery, paging: Paging) -> ReadWork[FindResult
             yield from _sort_once_for_all_pages(
                 plans, selected._replace(limit=paging.row_count), paging, reader, context
             )
-            return
-        for page in execute_find(selected, reader, context, plans):
-            yield None if page is None else FindResult.from_page(page)
+        else:
+            yield from execute_find(selected, reader, context, plans)
 
     return work
 

@@ -131,11 +131,11 @@ def parse_find(
     bytes_max: int = LIST_BYTES_MAX,
     *,
     is_last_page: bool = False,
-    normal_filter: JsonValue = None,
+    filter: Filter | None = None,
 ) -> ReadRequest[FindQuery]:
     """Parse a `C/query` request. `limit` is the default if the body has none; `bytes_max` is the page size.
 
-    `normal_filter` is the normal form of the body's filter, if the caller has already computed it.
+    `filter` is the body's filter, if the caller has already prepared it.
 
     Raises:
         UnknownOption, InvalidQuery: with a pointer into the body.
@@ -145,8 +145,7 @@ def parse_find(
     slot = find_frame_slot(body | _UNFRAMED_FIELDS)
     frame: _FindFrame | None = None if slot is None else slot.entry
     collation = parse_body_collation(body) if frame is None else frame.collation
-    spec = body.get("filter")
-    filter = MATCH_ALL if spec is None else prepare_filter(spec, collation, normal=normal_filter)
+    filter = filter or _parse_filter_field(body, collation)
     if (exact := body.get("exact_filter")) is not None:
         filter = filter.restrict_to(parse_filter(exact, "/exact_filter").validate_for_request())
     is_brief = filter.is_brief or (exact is None and can_run_inline(filter.spec))
@@ -158,7 +157,7 @@ def parse_find(
             slot.entry = frame
     sort = frame.sort
     if collation is not None and sort is None and not frame.is_tailing:
-        sort = exact_id_first_sort(normalize_filter(spec), collation)
+        sort = exact_id_first_sort(normalize_filter(body.get("filter")), collation)
     query = FindQuery(
         filter=filter,
         hint=frame.hint,

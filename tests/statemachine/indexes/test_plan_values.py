@@ -23,13 +23,13 @@ from raftdoc.query.indexes.kinds import parse_index_definition
 from raftdoc.query.projections.projection import parse_projection
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.count import execute_count
-from raftdoc.query.reads.find import FindQuery, FoundPage, choose_find_plans
+from raftdoc.query.reads.find import FindQuery, choose_find_plans
 from raftdoc.query.reads.selection import Selection, apply_row_filter
 from raftdoc.query.sort import parse_sort
 from raftdoc.statemachine import commands
 from tests.statemachine.histories import MachineRunner
 from tests.statemachine.indexes.test_plan_borders import INDEXES
-from tests.statemachine.indexes.test_plans import fetch_page, sort_documents, stored_documents
+from tests.statemachine.indexes.test_plans import FoundPage, fetch_page, sort_documents, stored_documents
 
 Body = dict[str, Any]
 SEEDS: Final = 40

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from random import Random
-from typing import Any
+from typing import Any, NamedTuple
 
 import orjson
 import pytest
@@ -27,7 +27,7 @@ from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.answers import make_aggregate_work
 from raftdoc.query.reads.count import execute_count
 from raftdoc.query.reads.distinct import execute_distinct
-from raftdoc.query.reads.find import FindQuery, FoundPage, choose_find_plans, execute_find
+from raftdoc.query.reads.find import FindQuery, choose_find_plans, execute_find
 from raftdoc.query.reads.requests import parse_aggregate
 from raftdoc.query.reads.selection import Selection
 from raftdoc.query.sort import Sort, parse_sort
@@ -55,11 +55,19 @@ def stored_documents(reader: DocumentReader) -> list[dict[str, Any]]:
     return [orjson.loads(body) for _, body in reader.scan(b"", None)]
 
 
+class FoundPage(NamedTuple):
+    documents: list[bytes]
+    after: Any
+    plan: Any
+    counters: Any
+
+
 def fetch_page(query: FindQuery, reader: DocumentReader) -> FoundPage:
-    *pauses, last = execute_find(query, reader, EvaluationContext())
+    context = EvaluationContext()
+    *pauses, last = execute_find(query, reader, context)
     assert not any(pauses)
     assert last is not None
-    return last
+    return FoundPage(last.documents, last.after, context.budget.costs.plan, context.budget.costs)
 
 
 def fetch_all_pages(
