@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from raftdoc.database.statements.plan import UpdatePlan, UpdateSpec
 from raftdoc.document import id_key
-from raftdoc.errors import InvalidQuery, TooLarge
+from raftdoc.errors import InvalidQuery, TooLarge, UpdateRefused
 from raftdoc.levels import CLUSTER_VERSION_MAX
 from raftdoc.limits import (
     APPLY_WORK_BYTES_MAX,
@@ -321,6 +321,18 @@ def test_upsert_whose_guard_fails_on_an_existing_id_is_a_duplicate_key_error(run
     guarded = update_steps.encode_change(ChangeKind.UPDATE, {"$inc": {"n": 1}}, guard={"n": 9})
     step = update_steps.update_step(KEY_A, base=b'{"_id":"a","n":9}')
     assert runner.run_one(commands.modify("c", step, [guarded])).code == "duplicate_key"
+
+
+@pytest.mark.parametrize(("expected", "old_code"), [(None, "duplicate_key"), (0, "precondition_failed")])
+def test_invalid_upsert_of_an_existing_id_reports_its_update_from_cluster_version_7_on(
+    expected: int | None, old_code: str
+) -> None:
+    guarded = update_steps.encode_change(ChangeKind.UPDATE, {"$inc": {"n": 1}}, guard={"n": "one"})
+    step = update_steps.update_step(KEY_A, expected=expected, base=b'{"_id":"a","n":"one"}')
+    for level, code in ((6, old_code), (7, UpdateRefused.code)):
+        runner = MachineRunner(level=level)
+        runner.run_one(commands.put("c", "a", b'{"_id":"a","n":1}'))
+        assert runner.run_one(commands.modify("c", step, [guarded])).code == code
 
 
 def test_current_date_uses_the_log_time(runner: MachineRunner) -> None:
