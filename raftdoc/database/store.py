@@ -16,7 +16,15 @@ from typing import Any, Final, TypeAlias, TypeVar
 import orjson
 
 from raftdoc.access import staging
-from raftdoc.auth.permissions import can_read_all, can_see, keep_documents_hidden, require_rename
+from raftdoc.access.grants import Verb
+from raftdoc.auth.permissions import (
+    can_read_all,
+    can_see,
+    follows_files,
+    grant_filter_of,
+    keep_documents_hidden,
+    require_rename,
+)
 from raftdoc.database import rpcs
 from raftdoc.database.bulks.kinds import InsertBulk, InsertItems, OperationBulk
 from raftdoc.database.changes.batches import FeedBatch
@@ -35,12 +43,14 @@ from raftdoc.database.statements.items import BulkItem, BulkResult, restrict_ite
 from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.statements.results import FilterUpdateResult
 from raftdoc.database.waits.turns import Turn
-from raftdoc.document import DocumentId, JsonValue, check_id, format_id
+from raftdoc.document import DocumentId, JsonValue, check_id, encode_json, format_id
 from raftdoc.document.names import FILE_COLLECTIONS
 from raftdoc.errors import (
+    AccessDenied,
     Conflict,
     DatabaseReplaced,
     DeadlineExceeded,
+    DuplicateKey,
     InvalidDocument,
     InvalidRequest,
     IsView,
@@ -75,6 +85,7 @@ from raftdoc.routing.pacing import STEP_TIMEOUT_MS
 from raftdoc.routing.requests import Request
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.records import LOST_SHARDS_FIELD, RESTORING_OPTION, RESTORING_SUFFIX
+from raftdoc.statemachine.documents.guards import FORBIDDEN_DETAIL, parse_grant_filter
 from raftdoc.statemachine.documents.update_steps import BulkMode, ChangeKind, StepKind, StepResult
 from raftdoc.statemachine.outcome import CollectionInfo, Outcome, StoredDocument
 
@@ -318,14 +329,27 @@ class DocumentStore:
         if spec.named is not None and self.level < Feature.COLLATED_CHANGES:
             # Disable the collation for an update by id, because a node of 0.6.0 would apply it to the id too.
             spec = spec._replace(collation=specification_of(None))
+        is_restricted_upsert = spec.upsert and request.caller is not None and request.caller.rights.has_filters
+        change = self._upsert_with_row_filter if is_restricted_upsert else self.components.split_aware_updates.change
         if not spec.uses_default_collation:
-            return self.components.split_aware_updates.change(request, database, collection, spec)
+            return change(request, database, collection, spec)
 
         def send_with_collation(collation: JsonValue) -> Awaitable[FilterUpdateResult]:
             own = spec if collation is None else spec._replace(collation=collation, following=())
-            return self.components.split_aware_updates.change(request, database, collection, own)
+            return change(request, database, collection, own)
 
         return self.collations.run_with_default(request, database, collection, send_with_collation)
+
+    async def _upsert_with_row_filter(
+        self, request: Request, database: str, collection: str, spec: UpdateSpec
+    ) -> FilterUpdateResult:
+        """Run an upsert. If its id is taken, the error does not depend on which shard has the other document."""
+        try:
+            return await self.components.split_aware_updates.change(request, database, collection, spec)
+        except DuplicateKey as error:
+            if error.index is None and (id := spec.single_target_id) is not None:
+                await check_upsert_permitted(self, request, database, collection, id)
+            raise
 
     async def run_query(
         self, request: Request, database: str, collection: str, work: ReadWork[ResultT], *, max_time_ms: int | None
@@ -714,6 +738,32 @@ async def get_document_or_none(
     with suppress_missing("collection"):
         return await maybe_await(store.get_document(request, database, collection, id))
     return None
+
+
+async def check_upsert_permitted(
+    store: DocumentStore, request: Request, database: str, collection: str, id: DocumentId
+) -> None:
+    """Deny an upsert whose new id belongs to a document that the caller may not write, as the state machine does.
+
+    The state machine reports a duplicate instead if a transaction has buffered the new document as an insert, or if the
+    other document is in another shard. Either error reveals that the id is taken.
+
+    Raises:
+        AccessDenied: the document exists, and the caller's write filter excludes it.
+    """
+    writable = grant_filter_of(request, Verb.WRITE, database, collection)
+    # The filter for the chunks of files matches nothing until `ChunkAccess` has listed the caller's files.
+    if writable is None or follows_files(request, Verb.WRITE, database, collection):
+        return
+    stored = await get_document_or_none(store, store.build_internal_request(request), database, collection, id)
+    if stored is None:
+        return
+    # A document that exhausts the filter's budget does not match.
+    with suppress(InvalidRequest):
+        matches = parse_grant_filter(encode_json(writable)).matches_json
+        if await store.aside_if_large(0, matches, stored.body, is_brief=False):
+            return
+    raise AccessDenied(FORBIDDEN_DETAIL)
 
 
 async def find_first_page(

@@ -23,9 +23,9 @@ from raftdoc.api.routes.bulk_lines import parse_write
 from raftdoc.api.routes.dependencies import Resource, RouteDependencies
 from raftdoc.api.routes.openapi_schemas import COUNT_SCHEMA, ID, Schema, array_of, optional_object_of, ref
 from raftdoc.api.routes.transactions import require_document_id
-from raftdoc.database.interactive.write_checks import check_upsert_permitted
 from raftdoc.database.statements.plan import DocumentEffect, UpdatePlan, UpdateSpec
 from raftdoc.database.statements.step import ComputedStatement, compute_statement
+from raftdoc.database.store import check_upsert_permitted
 from raftdoc.document import check_id, id_to_json_value
 from raftdoc.errors import InvalidRequest, suppress_missing
 from raftdoc.levels import Feature

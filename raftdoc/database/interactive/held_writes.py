@@ -22,13 +22,13 @@ from raftdoc.database.interactive.changes import (
 from raftdoc.database.interactive.pending import TransactionQueryState, TransactionReader
 from raftdoc.database.interactive.runs import renew_snapshot
 from raftdoc.database.interactive.transaction import InteractiveTransaction, UncheckedAccesses, drop_read_barriers
-from raftdoc.database.interactive.write_checks import RejectedWrite, WriteChecks, check_upsert_permitted
+from raftdoc.database.interactive.write_checks import RejectedWrite, WriteChecks
 from raftdoc.database.interactive.write_conflicts import check_conflicts
 from raftdoc.database.interactive.write_set import BufferedWrite, WriteSet
 from raftdoc.database.statements.items import BulkItem
 from raftdoc.database.statements.plan import UpdatePlan, UpdateSpec, is_slow_to_parse
 from raftdoc.database.statements.results import FilterUpdateResult
-from raftdoc.database.store import DocumentStore
+from raftdoc.database.store import DocumentStore, check_upsert_permitted
 from raftdoc.database.updates.updates import restrict_spec_to_rights
 from raftdoc.errors import AccessDenied, DuplicateKey, InvalidCursor, InvalidRequest, NotFound, RaftdocError, TooLarge
 from raftdoc.levels import Feature

@@ -12,8 +12,6 @@ from itertools import chain, filterfalse
 from operator import attrgetter
 from typing import Final, NamedTuple
 
-from raftdoc.access.grants import Verb
-from raftdoc.auth.permissions import follows_files, grant_filter_of
 from raftdoc.database.interactive.aborts import (
     WriteConflict,
     translate_pending_write_errors,
@@ -28,12 +26,12 @@ from raftdoc.database.interactive.write_set import BufferedWrite, WriteSet
 from raftdoc.database.reads.queries import rejected_write_position
 from raftdoc.database.statements.commits import TransactionWrite
 from raftdoc.database.statements.plan import DecodedVersions
-from raftdoc.database.store import DocumentStore, get_document_or_none
-from raftdoc.document import DocumentId, decode_id_key, encode_json
+from raftdoc.database.store import DocumentStore
+from raftdoc.document import DocumentId, decode_id_key
 from raftdoc.document.path import is_object
 from raftdoc.document.pieces import decode_json
 from raftdoc.document.shard_keys import read_shard_value
-from raftdoc.errors import AccessDenied, DuplicateKey, InvalidRequest, NotFound, RaftdocError
+from raftdoc.errors import DuplicateKey, NotFound, RaftdocError
 from raftdoc.ids import GroupId
 from raftdoc.node.parser import InputParser
 from raftdoc.node.replica import Replica
@@ -44,7 +42,6 @@ from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import parse_get_many
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.requests import Request
-from raftdoc.statemachine.documents.guards import FORBIDDEN_DETAIL, parse_grant_filter
 from raftdoc.statemachine.indexes.maintenance import find_changed_fields
 
 UNTRIED_WRITES_MAX: Final = 64
@@ -70,32 +67,6 @@ async def fetch_indexes(
     with suppress(NotFound):
         return [each.info.definition for each in await store.list_indexes_with_hidden(request, database, collection)]
     return []
-
-
-async def check_upsert_permitted(
-    store: DocumentStore, request: Request, database: str, collection: str, id: DocumentId
-) -> None:
-    """Deny an upsert whose new id belongs to a document that the caller may not write, as the state machine does.
-
-    A transaction buffers the new document as an insert, which would be rejected as a duplicate instead. Either error
-    reveals only that the id is taken.
-
-    Raises:
-        AccessDenied: the document exists, and the caller's write filter excludes it.
-    """
-    writable = grant_filter_of(request, Verb.WRITE, database, collection)
-    # The filter for the chunks of files matches nothing until `ChunkAccess` has listed the caller's files.
-    if writable is None or follows_files(request, Verb.WRITE, database, collection):
-        return
-    stored = await get_document_or_none(store, store.build_internal_request(request), database, collection, id)
-    if stored is None:
-        return
-    # A document that exhausts the filter's budget does not match.
-    with suppress(InvalidRequest):
-        matches = parse_grant_filter(encode_json(writable)).matches_json
-        if await store.aside_if_large(0, matches, stored.body, is_brief=False):
-            return
-    raise AccessDenied(FORBIDDEN_DETAIL)
 
 
 class WriteChecks:

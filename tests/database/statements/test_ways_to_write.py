@@ -199,7 +199,7 @@ async def observe(way, statement):
     return "result", 0 if summary == (0, 0, False) else summary
 
 
-async def start(stack, random, number):
+async def start(stack, random, number, **more_options):
     """Return the administrator's collection, and the ways of the user who sends the statements."""
     world = await stack.enter_async_context(InProcessCluster(1))
     node, on_fatal = world.database("n1"), world.members["n1"].fatal.append
@@ -225,7 +225,7 @@ async def start(stack, random, number):
         client, login = await connect(user="bob", password=PASSWORD), {"username": "bob", "password": PASSWORD}
     database = await admin.create_database("shop", {"parts": 3} if random.random() < 0.5 else {})
     options = {"validator": {"n": {"$not": {"$gte": 10}}}} | ({"collation": IGNORING_CASE} if number % 2 else {})
-    collection = await database.create_collection("c", options)
+    collection = await database.create_collection("c", options | more_options)
     await collection.create_index("code", unique=True, sparse=True)
     driver = await stack.enter_async_context(pymongo.AsyncMongoClient(HOST, MONGO_PORT, **login))
     lease = Lease(client["shop"], 60)
@@ -280,22 +280,27 @@ def test_invalid_update_of_a_missing_document_is_rejected_in_every_way(monkeypat
     assert outcomes["by_transaction"] == ("result", NotImplemented)
 
 
-@pytest.mark.parametrize(("seed", "setup"), [(0, 2), (1, 6)], ids=["hidden", "read-only in shards"])
-def test_upsert_of_a_taken_id_gets_the_same_error_in_every_way(seed, setup, monkeypatch):
+@pytest.mark.parametrize(
+    ("seed", "setup", "options"),
+    [(0, 2, {}), (1, 6, {}), (1, 2, {"shard_key": "team"})],
+    ids=["hidden", "read-only in shards", "hidden under another shard key value"],
+)
+def test_upsert_of_a_taken_id_gets_the_same_error_in_every_way(seed, setup, options, monkeypatch):
     """The user may write document 1, but not document 3. The filter matches neither."""
+    documents = [DOCUMENTS[0], DOCUMENTS[2] | {"team": "b"}]
     valid, invalid = {"$set": {"n": 2}}, {"$inc": {"state": 1}}
     cases = [(1, valid, "duplicate"), (3, valid, "denied"), (1, invalid, "invalid"), (3, invalid, "invalid")]
 
     async def run():
         async with AsyncExitStack() as stack:
-            collection, ways = await start(stack, Random(seed), setup)
-            await collection.insert_many(DOCUMENTS)
+            collection, ways = await start(stack, Random(seed), setup, **options)
+            await collection.insert_many(documents)
             for (id, update, error), method in product(cases, ["update_one", "update_many"]):
                 statement = Statement(method, {"_id": id, "team": "a", "state": "new"}, [update], {"upsert": True})
                 for name in [name for name in vars(Ways) if name[:3] == "by_"]:
                     outcome = await observe(getattr(ways, name), statement)
                     assert outcome in [("error", error), ("result", NotImplemented)], f"{name}: {statement}"
-            assert await collection.find({}, sort=[("_id", 1)]).to_list() == DOCUMENTS
+            assert await collection.find({}, sort=[("_id", 1)]).to_list() == documents
 
     with asyncio.Runner(loop_factory=partial(LoopbackLoop, 0, monkeypatch)) as runner:
         runner.run(run())
