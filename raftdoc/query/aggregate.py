@@ -20,6 +20,7 @@ from raftdoc.document.path import is_object
 from raftdoc.errors import escape_pointer_token, format_for_message
 from raftdoc.errors.mongo_codes import TYPE_MISMATCH
 from raftdoc.limits import PIPELINE_STAGES_MAX
+from raftdoc.primitives.records import FrozenRecord
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.expressions.scope import SpecParseState, Value
 from raftdoc.query.filters.filter import Filter
@@ -106,8 +107,7 @@ pipelines nest.
 """
 
 
-@dataclass(frozen=True, slots=True)
-class Pipeline:
+class Pipeline(FrozenRecord, frozen=True):
     stages: tuple[Stage, ...]
 
     @property

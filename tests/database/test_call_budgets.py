@@ -45,9 +45,9 @@ BUDGETS = {
     "update_by_id": 542,
     "update_by_filter": 737,
     "update_ten_by_filter": 2480,
-    "find_by_fields": 200,
-    "join_page": 700,
-    "find_page": 175,
+    "find_by_fields": 188,
+    "join_page": 685,
+    "find_page": 170,
     "transaction": 990,
 }
 """The calls that each method of `Clients` may cost. Python 3.12 needs fewer, because it inlines comprehensions."""

@@ -10,7 +10,6 @@ from __future__ import annotations
 import struct
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
 from itertools import accumulate
 from typing import Any, Final
 
@@ -23,6 +22,7 @@ from raftdoc.gateway.codec.layouts import replace_tagged
 from raftdoc.gateway.codec.pieces import encode_in_pieces
 from raftdoc.gateway.codec.values import decode_to_bson_values
 from raftdoc.limits import KIB
+from raftdoc.primitives.records import Record
 
 CHUNK_BYTES: Final = 64 * KIB
 """The size of the JSON that one library call converts. A call of this size holds the GIL for about 0.6 ms."""
@@ -36,8 +36,7 @@ _ONLY_ELEMENT: Final = slice(7, -1)
 """The position of the value in a BSON array with one element."""
 
 
-@dataclass(slots=True)
-class DocumentArray:
+class DocumentArray(Record):
     """A cursor batch or the result of a `distinct`, as a BSON array. `framing` copies it into the response."""
 
     data: bytes

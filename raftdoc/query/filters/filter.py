@@ -24,6 +24,7 @@ from raftdoc.document.pieces import decode_json
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery, QueryOverBudget
 from raftdoc.limits import FILTER_TESTS_MAX
+from raftdoc.primitives.records import Record
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.expressions.scope import SpecParseState
 from raftdoc.query.filters.allowance import MatchBudget, condition_count
@@ -76,24 +77,23 @@ def parse_filter(
     return Filter(root, parser.deferred_error, is_at_apply=limits is not LONG_QUERY_LIMITS)
 
 
-class BoundFilter:
+class BoundFilter(Record):
     """A filter with the state for one scan of stored documents. Not thread-safe."""
 
-    __slots__ = ("_context", "_decode", "_node", "_predicate", "_required_text", "_selector", "can_select", "filter")
+    filter: Filter
+    _node: FilterNode
+    """The part of `filter` to test: its root, or a subtree."""
+    _context: EvaluationContext | None
+    can_select: bool
+    """Whether `select` may test documents in batches.
 
-    def __init__(self, filter: Filter, node: FilterNode, context: EvaluationContext | None) -> None:
-        """`node` is the part of `filter` to test: its root, or a subtree."""
-        self.filter, self._node, self._context = filter, node, context
-        self._predicate: Predicate | None = None
-        self._selector: Selector | None = None
-        self._decode: FieldsDecoder | None = None
-        self._required_text = b""
-        self.can_select = not filter.uses_expressions and filter.fields is not None
-        """Whether `select` may test documents in batches.
-
-        It decodes only the tested fields, so they must be known. It may also test a document twice or reorder the
-        conditions, which is safe only without expressions.
-        """
+    It decodes only the tested fields, so they must be known. It may also test a document twice or reorder the
+    conditions, which is safe only without expressions.
+    """
+    _predicate: Predicate | None = None
+    _selector: Selector | None = None
+    _decode: FieldsDecoder | None = None
+    _required_text: bytes = b""
 
     def matches(self, document: JsonValue) -> bool:
         # Compile the predicate on first use. `select` tests most documents without it, so it is often not needed.
@@ -218,7 +218,7 @@ class Filter:
 
     def bind_stored(self, context: EvaluationContext | None, residual: FilterNode | None = None) -> BoundFilter:
         """Like `bind`, for a run that reads stored documents. With a `residual`, only that part is tested."""
-        return BoundFilter(self, residual or self.root, context)
+        return BoundFilter(self, residual or self.root, context, not self.uses_expressions and self.fields is not None)
 
     def matches_json(self, document: bytes) -> bool:
         """Return whether a document in normalized JSON matches."""

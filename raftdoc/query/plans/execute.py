@@ -10,7 +10,6 @@ Source: Boncz, Zukowski and Nes, "MonetDB/X100: Hyper-Pipelining Query Execution
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence, Set
-from dataclasses import dataclass
 from operator import itemgetter
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
@@ -24,6 +23,7 @@ from raftdoc.document.types import KEY_STRING
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidCursor, StateCorrupt
 from raftdoc.limits import SCAN_SLICE_BYTES
+from raftdoc.primitives.records import Record
 from raftdoc.query.context import DOCUMENT_STEPS_MAX
 from raftdoc.query.filters.filter import BoundFilter
 from raftdoc.query.indexes.keys import decode_values
@@ -78,8 +78,7 @@ class MatchedRow(NamedTuple):
 Rows: TypeAlias = Iterator[MatchedRow | None]
 
 
-@dataclass(slots=True)
-class RowSkipper:
+class RowSkipper(Record):
     """Implements `skip`. If the index keys alone decide the filter, skipped documents are not fetched."""
 
     left: int = 0

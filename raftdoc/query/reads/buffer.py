@@ -7,23 +7,21 @@ from typing import Final
 
 from raftdoc.document.members import choose_fields_decoder
 from raftdoc.limits import INTEGER_MAX
+from raftdoc.primitives.records import Record, factory
 from raftdoc.query.plans.execute import ROWS_PER_PAUSE, Document, Rows
 
 PAUSE: Final = (None,)
 """A batch that consists of one pause."""
 
 
-class DocumentBuffer:
+class DocumentBuffer(Record):
     """A `DocumentSink` that holds stored documents until the plan yields its next row or pause."""
 
-    __slots__ = ("_bodies", "byte_count", "capacity", "is_closed")
-
-    def __init__(self) -> None:
-        self._bodies: list[bytes] = []
-        self.capacity = INTEGER_MAX
-        self.is_closed = False
-        self.byte_count = 0
-        """The stored size of the documents that have arrived, in batches or as rows. The caller may reset it."""
+    _bodies: list[bytes] = factory(list)
+    capacity: int = INTEGER_MAX
+    is_closed: bool = False
+    byte_count: int = 0
+    """The stored size of the documents that have arrived, in batches or as rows. The caller may reset it."""
 
     def try_add_batch(self, bodies: list[bytes]) -> bool:
         self._bodies += bodies

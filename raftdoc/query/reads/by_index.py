@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import replace
 from itertools import chain
 from typing import Final
 
@@ -51,7 +50,7 @@ READS_PER_PAUSE: Final = 12
 """The number of index seeks between two pauses. A seek and its few entries take about 50 microseconds."""
 
 _EMPTY_HEAD: Final = split_pipeline_head(())
-_NATURAL_HEAD: Final = replace(_EMPTY_HEAD, sort=parse_sort({NATURAL: 1}, ""))
+_NATURAL_HEAD: Final = _EMPTY_HEAD._replace(sort=parse_sort({NATURAL: 1}, ""))
 _UNRESTRICTED_SELECTION: Final = Selection(filter=MATCH_ALL)
 
 

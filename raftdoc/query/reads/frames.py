@@ -13,13 +13,14 @@ A frame's JSON is its cache key. The ordinary parsers parse it, and report every
 from __future__ import annotations
 
 from itertools import islice
-from typing import Final, NamedTuple, TypeAlias, cast
+from typing import Final, TypeAlias, cast
 
 import orjson
 
 from raftdoc.document.json_writer import encode_json_trimmed
 from raftdoc.errors import InvalidQuery
 from raftdoc.limits import INTEGER_MAX
+from raftdoc.primitives.records import FrozenRecord
 from raftdoc.query.aggregate import SEARCH_STAGES, Pipeline, parse_pipeline
 from raftdoc.query.expressions.expression import parse_expression
 from raftdoc.query.expressions.scope import SpecParseState, Value
@@ -61,7 +62,7 @@ _CACHEABLE_OPERATORS: Final = (INLINE_STAGE_OPERATORS - {"$text", "$geoNear"}) |
 """The operators whose parsed form is small."""
 
 
-class PreparedPipeline(NamedTuple):
+class PreparedPipeline(FrozenRecord, frozen=True):
     pipeline: Pipeline
     is_brief: bool = False
     """Whether it is known to be brief: see `plans.inline_cost`."""

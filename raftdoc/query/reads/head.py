@@ -9,11 +9,11 @@ group.
 from __future__ import annotations
 
 from collections.abc import Generator, Iterator, Sequence
-from dataclasses import dataclass
 from itertools import chain
 from typing import Final, NamedTuple
 
 from raftdoc.limits import INTEGER_MAX
+from raftdoc.primitives.records import FrozenRecord
 from raftdoc.query.aggregate import Pipeline
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.filters.ast import And, FilterNode
@@ -67,10 +67,7 @@ class _InputNeeds(NamedTuple):
 _NO_NEEDS: Final = _InputNeeds()
 
 
-@dataclass(slots=True)
-class PipelineHead:
-    """Never modified. Each request creates its own, which would take longer if it were declared frozen."""
-
+class PipelineHead(FrozenRecord, frozen=True):
     filter: Filter
     filter_count: int
     """The number of `$match` stages in the head."""
@@ -102,17 +99,15 @@ class PipelineHead:
         """Return the head of the same pipeline after a `$match` for each of these filters."""
         is_alone = len(filters) == 1 and self.filter is MATCH_ALL
         filter = filters[0] if is_alone else _combine_filters([*filters, self.filter])
-        filter_count = self.filter_count + len(filters)
-        return PipelineHead(filter, filter_count, self.sort, self.skip, self.limit, self.rest, self.needs)
+        return self._replace(filter=filter, filter_count=self.filter_count + len(filters))
 
     def with_condition(self, node: FilterNode) -> PipelineHead:
         """Return the head with an additional condition, which is tested first."""
-        filter = Filter(node if self.filter.is_match_all else And((node, self.filter.root)))
-        return PipelineHead(filter, self.filter_count, self.sort, self.skip, self.limit, self.rest, self.needs)
+        return self._replace(filter=Filter(node if self.filter.is_match_all else And((node, self.filter.root))))
 
     def with_rest(self, rest: Pipeline) -> PipelineHead:
         """Return the same query, followed by other stages."""
-        return PipelineHead(self.filter, self.filter_count, self.sort, self.skip, self.limit, rest, _find_needs(rest))
+        return self._replace(rest=rest, needs=_find_needs(rest))
 
 
 def split_pipeline_head(stages: Sequence[Stage]) -> PipelineHead:

@@ -12,6 +12,7 @@ from collections.abc import Generator
 from typing import Final, NamedTuple
 
 from raftdoc.ids import NodeId
+from raftdoc.primitives.records import Record, factory
 from raftdoc.query.context import QueryBudget
 from raftdoc.query.plans.position_token import CursorPosition
 from raftdoc.query.spool import Spool
@@ -48,18 +49,17 @@ class PageBookmark(NamedTuple):
     offset: int
 
 
-class Pager:
+class Pager(Record):
     """Splits a result into its first page, kept in memory, and the rest, written to a spool."""
 
-    def __init__(self, paging: Paging, budget: QueryBudget) -> None:
-        self.documents: list[bytes] = []
-        """The first page."""
-        self.last_keys = b"", b""
-        """The position of its last document."""
-        self._limit = paging.limit
-        self._bytes_left = paging.bytes_max
-        self._budget = budget
-        self._spool: Spool | None = None
+    _paging: Paging
+    _budget: QueryBudget
+    documents: list[bytes] = factory(list)
+    """The first page."""
+    last_keys: tuple[bytes, bytes] = b"", b""
+    """The position of its last document."""
+    _byte_count: int = 0
+    _spool: Spool | None = None
 
     def add(self, document: bytes, sort_key: bytes = b"", id_key: bytes = b"") -> bool:
         """Add a document. Return whether a pause is due.
@@ -68,9 +68,9 @@ class Pager:
             QueryOverBudget: the node has no space for it.
         """
         if self._spool is None:
-            if len(self.documents) < self._limit and self._bytes_left > 0:
+            if len(self.documents) < self._paging.limit and self._byte_count < self._paging.bytes_max:
                 self.documents.append(document)
-                self._bytes_left -= len(document)
+                self._byte_count += len(document)
                 self.last_keys = sort_key, id_key
                 return False
             self._spool = Spool(self._budget)

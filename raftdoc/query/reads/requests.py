@@ -104,7 +104,7 @@ class AggregateQuery(Record):
 
     def __post_init__(self) -> None:
         # Safety: the leading `$match` is applied only through the selection.
-        assert self.pipeline.filter is None or self.pipeline.filter is self.selection.filter
+        assert self.pipeline.filter in (None, self.selection.filter)
 
 
 @dataclass(frozen=True, slots=True)
@@ -258,13 +258,14 @@ def parse_aggregate(body: Body) -> ReadRequest[AggregateQuery]:
         raise invalid_query_error("the member pipeline is missing", "/pipeline", TYPE_MISMATCH)
     has_options = len(body) > 1
     collation = parse_body_collation(body) if has_options else None
-    pipeline, is_brief, head, joined = prepare_pipeline(body["pipeline"], collation, body.get("collation"))
-    filter = pipeline.filter or MATCH_ALL
+    prepared = prepare_pipeline(body["pipeline"], collation, body.get("collation"))
+    filter, is_brief = prepared.pipeline.filter or MATCH_ALL, prepared.is_brief
     selection = (
         _parse_selection(body, filter, is_brief) if has_options else Selection(filter=filter, is_known_brief=is_brief)
     )
     time_ms = _parse_max_time_ms(body) if has_options else None
-    return ReadRequest(AggregateQuery(selection, pipeline, head, joined), time_ms, None, "aggregate", body)
+    query = AggregateQuery(selection, prepared.pipeline, prepared.head, prepared.joined)
+    return ReadRequest(query, time_ms, None, "aggregate", body)
 
 
 def split_paging_fields(body: Body) -> tuple[Body, int | None, str | None]:

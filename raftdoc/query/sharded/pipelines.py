@@ -260,7 +260,7 @@ def build_aggregate_work(
         if head.skip or head.limit is not None:
             # The merge applies the skip and the limit, and runs all later stages.
             following = Pipeline(rest if form in ("all", "first") else ())
-            head = replace(head, skip=0, limit=row_count).with_rest(following)
+            head = head._replace(skip=0, limit=row_count).with_rest(following)
         elif form in ("sorted", "groups", "values") and needs_only_count(head.rest.stages):
             # The merge needs rows in their order, so the shard cannot just count.
             head = head.with_rest(Pipeline(()))

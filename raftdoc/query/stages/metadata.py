@@ -29,7 +29,7 @@ def propagate_metadata(stages: Sequence[Stage], specs: Sequence[Value], reader_c
     if isinstance(first, Match) and first.filter.text is not None:
         if not reader_count:
             return made
-        made[0] = replace(first, filter=first.filter.with_score_output())
+        made[0] = first._replace(filter=first.filter.with_score_output())
     aliases: dict[str, str] = {}
     for position, (stage, spec) in enumerate(zip(stages, specs, strict=True)):
         if isinstance(stage, SortStage) and any(field.path[0] in aliases for field in stage.sort.fields):

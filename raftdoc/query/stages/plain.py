@@ -10,6 +10,7 @@ from raftdoc.document.path import MISSING, is_object
 from raftdoc.errors import format_for_message
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.limits import INTEGER_MAX
+from raftdoc.primitives.records import FrozenRecord
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.expressions.expression import Expression, evaluate
 from raftdoc.query.expressions.scope import Value
@@ -28,8 +29,7 @@ FIND_PROJECT_STAGE: Final = "$_findProject"
 """An internal stage, which only `reads.viewed` is meant to write."""
 
 
-@dataclass(frozen=True, slots=True)
-class Match:
+class Match(FrozenRecord, frozen=True):
     filter: Filter
     spec: Value
     pointer: str

@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import Final, cast
 
 from raftdoc.document.path import is_object
@@ -62,7 +61,7 @@ def annotate_needed_fields(stage: Stage, later: Sequence[Value]) -> Stage:
     search = cast(VectorSearchMatch, nearest).search
     if (needs := _find_needed_fields(later, search.path)) == "all":
         return stage
-    return replace(match, filter=Filter(And((VectorSearchMatch(search._replace(needs=needs)), own))))
+    return match._replace(filter=Filter(And((VectorSearchMatch(search._replace(needs=needs)), own))))
 
 
 def _find_needed_fields(specs: Sequence[Value], name: str) -> NeededDocumentParts:
