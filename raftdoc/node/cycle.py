@@ -10,6 +10,10 @@ queued events, steps every affected replica, and then does each of these things 
     5. every Ready                 -> one frame per peer, and one log frame for the log writer
     6. apply, in slices            -> waiting calls get their results; a leader's next entry is computed in advance
 
+On a saturated node, a group skips the proposals until its previous entry is committed, unless that entry is large or
+its quorum is in another region. Every entry costs an append, an acknowledgement, a commit and an engine write on each
+replica, and with many groups these would otherwise serve only one or two commands.
+
 The groups of a heavy tenant skip the proposals and apply. They get those in a cycle that `fairness` starts for them.
 
 No `await` stands between reading and writing replica state: the cycle is the lock.
@@ -103,7 +107,8 @@ class CycleRunner:
         touched, node.touched = list(node.touched.values()), {}
         has_heavy = bool(node.fairness.backlogs)
         for replica in touched:
-            if replica.proposals.is_due and not (has_heavy and self._heavy.is_heavy(replica)):
+            is_heavy = has_heavy and self._heavy.is_heavy(replica)
+            if replica.proposals.is_due and not is_heavy and not self._is_batching(replica):
                 self._propose_queued(replica, now_ns)
             if replica.reads.asking:
                 node.read_context += 1
@@ -150,6 +155,15 @@ class CycleRunner:
         for replica in patient.values():
             replica.proposals.is_due = bool(replica.proposals.queued)
         node.touched.update(patient)
+
+    def _is_batching(self, replica: Replica) -> bool:
+        """Return whether a replica's queued commands wait for its previous entry to be committed.
+
+        They need no cycle meanwhile: an acknowledgement, a completed log write or the next tick touches the replica.
+        """
+        node = self._node
+        # While a tenant is heavy, `fairness` decides the order of the work.
+        return node.admission.saturated_ticks > 0 and not node.fairness.backlogs and replica.is_committing_small_entries
 
     def _propose_queued(self, replica: Replica, now_ns: int, bytes_max: int | None = None) -> None:
         node = self._node
@@ -255,7 +269,8 @@ class CycleRunner:
                 has_more = self._apply_slices(replica, until_ns, now_ns, effort_max)
             elif has_more and len(replica.to_apply[0].payload) <= SHORT_ENTRY_BYTES_MAX:
                 short.append(replica)
-            self._reschedule(replica, now_ns, has_more=has_more or replica.proposals.is_due)
+            can_propose = replica.proposals.is_due and not self._is_batching(replica)
+            self._reschedule(replica, now_ns, has_more=has_more or can_propose)
         if short:
             # One request can give a long slice to each of 64 shards. A small write must not wait for all of them.
             shortest = min(short, key=lambda each: len(each.to_apply[0].payload))

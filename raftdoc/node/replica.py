@@ -34,6 +34,11 @@ COST_NS_PER_BYTE = 30
 SPECULATION_BYTES_MAX = 16 * 1024
 """The largest entry that is computed before it is committed. Computing a larger one would delay a lone write."""
 
+SMALL_ENTRIES_BYTES_MAX = 16 * 1024
+"""In-flight entries up to this total size count as small: about 40 commands. Beyond that, the fixed cost of an entry no
+longer matters, and bulks need several entries in flight to keep the disks and links busy.
+"""
+
 DISK_FULL_LAG_MESSAGE = "the disk of this node is full, so it lacks the newest writes: ask another node"
 
 
@@ -155,6 +160,14 @@ class Replica:
     @property
     def is_leader(self) -> bool:
         return self.core.role is Role.LEADER
+
+    @property
+    def is_committing_small_entries(self) -> bool:
+        """Whether this leader is waiting for a quorum in its own region to store a few small entries."""
+        proposals = self.proposals
+        if not proposals.in_flight or proposals.in_flight_bytes > SMALL_ENTRIES_BYTES_MAX or proposals.round_trip_ns:
+            return False
+        return self.is_leader and self.core.commit_index < proposals.in_flight[-1].index
 
     def can_serve_lease_read(self, now_ns: int) -> bool:
         """Return whether the lease allows a linearizable read to be served from the current state."""

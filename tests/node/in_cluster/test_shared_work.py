@@ -10,13 +10,14 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from raftdoc.ids import NodeId
+from raftdoc.ids import REVISION_ORDINAL_BITS, NodeId
 from raftdoc.node.admission import RequestAdmission
 from raftdoc.node.replica import Replica
 from raftdoc.raft.messages import AppendEntries, ReadIndexRequest
 from raftdoc.routing.directory import database_machine
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.database_machine import DatabaseMachine
+from raftdoc.statemachine.outcome import Outcome
 from raftdoc.storage.log.log import SharedLog
 from raftdoc.transport.memory import MemoryHub
 from tests.database.virtual_time import let_pass
@@ -83,6 +84,68 @@ async def test_entries_of_many_groups_share_a_frame_to_each_peer_and_a_write_to_
     assert record_counts == 3 * [len(leaders)]
 
 
+def set_saturation(monkeypatch: pytest.MonkeyPatch, is_saturated: bool) -> None:
+    tick = RequestAdmission.tick
+    monkeypatch.setattr(RequestAdmission, "tick", lambda own, now_ns, _: tick(own, now_ns, is_saturated * NEVER_NS))
+
+
+async def propose_while_disks_are_stuck(
+    world: InProcessCluster, pad_bytes: int, round_trip_ns: int = 0
+) -> tuple[Replica, list[asyncio.Future[Outcome]]]:
+    """Propose five commands in separate cycles, while no node completes a write to its log."""
+    await world.create("shop")
+    await let_pass(0.3)
+    node = world.node(await world.wait_for_leader("shop"))
+    (leader,) = [replica for group, replica in node.replicas.items() if group]
+    for process in world.processes.values():
+        process.persister.is_stuck = True
+    outcomes = []
+    for number in range(5):
+        command = commands.put("c", number, b'{"_id":%d,"pad":"%b"}' % (number, b"x" * pad_bytes))
+        leader.proposals.round_trip_ns = round_trip_ns
+        outcomes.append(node.propose_locally(leader, command, NEVER_NS))
+        await let_pass(0.005)
+    return leader, outcomes
+
+
+@pytest.mark.parametrize(
+    ("is_saturated", "pad_bytes", "round_trip_ns", "entry_count"),
+    [(True, 0, 0, 2), (False, 0, 0, 5), (True, 20_000, 0, 5), (True, 0, 1_000_000, 5)],
+)
+async def test_saturated_leader_batches_commands_until_a_small_local_entry_is_committed(
+    world: InProcessCluster,
+    monkeypatch: pytest.MonkeyPatch,
+    is_saturated: bool,
+    pad_bytes: int,
+    round_trip_ns: int,
+    entry_count: int,
+) -> None:
+    set_saturation(monkeypatch, is_saturated)
+    _, futures = await propose_while_disks_are_stuck(world, pad_bytes, round_trip_ns)
+    for process in world.processes.values():
+        process.persister.resume_writes()
+    outcomes = await asyncio.gather(*futures)
+    assert all(outcome.is_ok for outcome in outcomes)
+    assert len({outcome.revision >> REVISION_ORDINAL_BITS for outcome in outcomes}) == entry_count
+
+
+async def test_commands_that_wait_for_a_commit_start_no_cycles_and_are_proposed_when_saturation_ends(
+    world: InProcessCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    set_saturation(monkeypatch, True)
+    leader, futures = await propose_while_disks_are_stuck(world, 0)
+    node = world.node(leader.core.node)
+    assert len(leader.proposals.queued) == 4
+    assert not node.run_cycle()
+    monkeypatch.setattr(RequestAdmission, "tick", lambda *_: None)
+    node.admission.saturated_ticks = 0
+    await let_pass(0.03)
+    assert not leader.proposals.queued
+    for process in world.processes.values():
+        process.persister.resume_writes()
+    assert all(outcome.is_ok for outcome in await asyncio.gather(*futures))
+
+
 @pytest.mark.parametrize(("is_saturated", "has_stale_reads"), [(False, False), (True, False), (True, True)])
 async def test_follower_of_a_saturated_node_applies_larger_batches_and_stores_every_outcome(
     world: InProcessCluster, monkeypatch: pytest.MonkeyPatch, is_saturated: bool, has_stale_reads: bool
@@ -91,13 +154,13 @@ async def test_follower_of_a_saturated_node_applies_larger_batches_and_stores_ev
     leader = await world.wait_for_leader("shop")
     followers = [world.processes[id].directory.database_replica("shop") for id in world.ids if id != leader]
     machines = [database_machine(replica) for replica in followers if replica is not None]
-    tick, apply, batch_counts = RequestAdmission.tick, DatabaseMachine.apply, Counter[DatabaseMachine]()
+    apply, batch_counts = DatabaseMachine.apply, Counter[DatabaseMachine]()
 
     def count_batch(machine: DatabaseMachine, *arguments: Any) -> Any:
         batch_counts[machine] += 1
         return apply(machine, *arguments)
 
-    monkeypatch.setattr(RequestAdmission, "tick", lambda own, now_ns, _: tick(own, now_ns, is_saturated * NEVER_NS))
+    set_saturation(monkeypatch, is_saturated)
     await let_pass(0.3)
     for node in world.ids if has_stale_reads else ():
         await world.database(node).list_collections(world.request()._replace(consistency="stale"), "shop")
