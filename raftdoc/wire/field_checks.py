@@ -94,7 +94,7 @@ def _array_check(parts: tuple[Any, ...]) -> Check:
 
 
 def _variable_array_check(part: Any) -> Check:
-    """Build the check for an array of any length. Arrays of numbers, or of number tuples, are checked in bulk."""
+    """Build the check for an array of any length. Arrays of leaves, or of number tuples, are checked in bulk."""
     check_element, is_plain = check_of(part), _bulk_validator(part)
 
     def check(value: Any) -> Any:
@@ -109,9 +109,14 @@ def _variable_array_check(part: Any) -> Check:
 
 def _bulk_validator(part: Any) -> Callable[[tuple[Any, ...]], bool]:
     """Return a fast predicate that is True if a non-empty array of this element type needs no per-element check."""
+    if part is Any:
+        return lambda value: True
     if _is_number(part):
         stop = GROUP_STOP if part is GroupId else None
         return lambda value: _are_numbers(value, stop)
+    if _is_leaf(part):
+        types = {_leaf_type(part)}
+        return lambda value: set(map(type, value)) == types
     parts = get_args(part) if get_origin(part) is tuple else ()
     # A negative plain int fails this predicate, but is then accepted by the per-element check.
     if not parts or not all(each is int or _is_number(each) for each in parts):
