@@ -162,8 +162,7 @@ class RpcDispatcher:
         is_whole = request.shard is None and not request.is_forwarded
         replica = self._directory.database_replica(database) if is_whole else None
         if is_whole and replica is None:
-            record = self._directory.database_record(database)
-            record = record or await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
+            record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
             if record.parts:
                 handler = self._over_shards.get(kind.name)
                 if handler is None:
@@ -189,38 +188,12 @@ class RpcDispatcher:
         self, group: GroupId, kind: RpcKind[Result], request: Request, database: str, *arguments: Any
     ) -> Result:
         """Run an operation in one group of a sharded database, and return its result. Raises like `dispatch`."""
-        subrequest = request.for_shard(group)
+        subrequest = request.for_shard(group).with_shard_span()
         try:
-            if request.span is not None:
-                subrequest = subrequest.with_shard_span()
-                with subrequest.span or NO_SPAN:
-                    return await self._dispatch_with_retries(kind, subrequest, database, arguments)
-            if (first := self._start_first_attempt(group, kind, subrequest, database, arguments)) is not None:
-                try:
-                    return await first
-                except RaftdocError as error:
-                    if not should_try_next_node(error):
-                        raise
-            return await self._dispatch_with_retries(kind, subrequest, database, arguments)
+            with subrequest.span or NO_SPAN:
+                return await self._dispatch_with_retries(kind, subrequest, database, arguments)
         finally:
             request.report.merge(subrequest.report)
-
-    def _start_first_attempt(
-        self, group: GroupId, kind: RpcKind[Result], request: Request, database: str, arguments: tuple[Any, ...]
-    ) -> Awaitable[Result] | None:
-        """Fast path of `_dispatch_with_retries`: use the local replica, or else the leader. Return None on any doubt.
-
-        The peer checks that the group belongs to the database, so this node need not look the database up.
-        """
-        if request.is_forwarded or request.asks_once or request.consistency == "stale" or kind.name in self._lacks:
-            return None
-        if (replica := self._directory.group_replica(group)) is not None:
-            is_lagging = self._directory.is_lagging_read_replica(replica)
-            return None if is_lagging else self._here[kind.name](request, database, *arguments)
-        leader = self._leaders.best_guess(group)
-        if leader is None or leader == self._me or not self._is_up(leader):
-            return None
-        return self._call_peer(request, kind, database, arguments, leader, group)
 
     async def dispatch_to_primary(
         self, kind: RpcKind[Result], request: Request, database: str, *arguments: Any

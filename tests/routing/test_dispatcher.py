@@ -10,6 +10,7 @@ import orjson
 import pytest
 import pytest_asyncio
 
+from raftdoc.database.rpcs import COLLECTION
 from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.errors import (
     DuplicateKey,
@@ -189,6 +190,24 @@ async def test_forwarded_read_fails_over_when_the_leader_dies(elsewhere: NonRepl
     await elsewhere.world.kill(leader)
     assert await asyncio.gather(*readers) == [{"_id": "a", "n": 1}] * 20
     assert await elsewhere.get("a") == {"_id": "a", "n": 1}
+
+
+async def test_rpc_to_a_shard_is_retried_if_its_local_handler_fails_before_it_returns_an_awaitable(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with InProcessCluster(1) as world:
+        store = world.database("n1")
+        await store.create_database(world.request(), "shop", {"parts": 2})
+        await store.create_collection(world.request(), "shop", "c", {})
+        dispatcher, group = store.components.dispatcher, store.record_of("shop").group
+        handler = dispatcher._here[COLLECTION.name]
+
+        def fail_once(*_: Any) -> None:
+            monkeypatch.setitem(dispatcher._here, COLLECTION.name, handler)
+            raise NotHosted(group, ())
+
+        monkeypatch.setitem(dispatcher._here, COLLECTION.name, fail_once)
+        assert (await dispatcher.dispatch_to_group(group, COLLECTION, world.request(), "shop", "c")).name == "c"
 
 
 async def test_forwarded_rpc_is_not_forwarded_again(elsewhere: NonReplicaNode) -> None:

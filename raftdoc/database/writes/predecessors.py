@@ -81,8 +81,7 @@ class PreSplitKeyLookup:
         key = request.idempotency
         if key is None or request.layout is not None:
             return request, None
-        record = self._directory.database_record(database)
-        record = record or await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
+        record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
         earlier = await self._find_earlier_attempt(request, record, key) if record.resharding.layouts else None
         return request._replace(layout=record.layout), earlier
 
