@@ -266,7 +266,7 @@ class Router:
         self._leaders = leaders
         self._callers = callers
         self._authors = CommandAuthors(node)
-        self.binds = BindBatcher(self._send_step, lambda group: self.write_window_factor(group) > 1)
+        self._binds = BindBatcher(self._send_step, lambda group: self.write_window_factor(group) > 1)
         self._loop = asyncio.get_running_loop()
         self._reads_in_iteration = 0
         self._readers_in_iteration = set[object]()
@@ -511,7 +511,7 @@ class Router:
         back_off = partial(self.back_off, deadline_ns=deadline_ns, last=Locked("another write is taking over an _id"))
         ask, bind = (
             partial(self._send_step, deadline_ns=deadline_ns),
-            partial(self.binds.bind, deadline_ns=deadline_ns),
+            partial(self._binds.bind, deadline_ns=deadline_ns),
         )
         return IdBinder(record.parts, route, ask, bind, back_off)
 

@@ -149,28 +149,14 @@ class DocumentLocator:
         If a shard has recorded an earlier attempt of the request, return that shard, which will replay the outcome.
         Otherwise return the shard that the id is bound to.
         """
-        shards, database = record.parts, record.name
-        if use.place is not None and not use.is_insert_only and not self._node.is_read_only:
-            # Fast path: nearly every id is new, or has never left the shard that its document belongs to.
-            number, wanted = shard_of_place(use.place, len(shards)), Route(collection, shard_key, {id_key: use.place})
-            outcome = await self._router.binds.bind(find_home(shards, id_key), wanted, request.deadline_ns)
-            bound = parse_binding(outcome.data[1][0]) if outcome.is_ok else None
-            if (
-                bound
-                and bound.target is None
-                and not bound.formers
-                and shard_of_place(bound.place, len(shards)) == number
-            ):
-                permit = bound.to_permit(is_by_id=request.idempotency is not None)
-                return shards[number], Route(collection, shard_key, {id_key: permit}, outcome.data[0])
-        located = await self.locate_writes(request, database, collection, shard_key, {id_key: use})
+        located = await self.locate_writes(request, record.name, collection, shard_key, {id_key: use})
         recorded, route, key = dict(located.recorded), located.route, request.idempotency
         if key is not None and not use.is_insert_only:
             route = with_permits(route, located.bindings, is_by_id=True)
             if located.formers:
                 own, empty = self._dispatcher.internal_subrequest(request), route._replace(bindings={})
                 found = await self._dispatcher.dispatch_to_groups(
-                    located.formers, LOOK_UP_BINDINGS, own, database, empty, key[:2]
+                    located.formers, LOOK_UP_BINDINGS, own, record.name, empty, key[:2]
                 )
                 recorded |= {group: code for group, (_, code) in zip(located.formers, found, strict=True) if code}
         if KeyExpired.code in recorded.values():
@@ -213,8 +199,7 @@ class DocumentLocator:
 
     async def get_record(self, request: Request, database: str) -> DatabaseRecord:
         """Return the record of a sharded database, if the request may use its current shards."""
-        record = self._directory.database_record(database)
-        record = record or await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
+        record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
         self._directory.check_target(request, database, record.parts[0] if record.parts else record.group)
         if not record.parts:
             # Another database has taken over the name since the caller chose its way.

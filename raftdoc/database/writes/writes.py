@@ -15,7 +15,7 @@ from raftdoc.database.chunk_access import ChunkAccess, limits_writes
 from raftdoc.database.writes.predecessors import PreSplitKeyLookup
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId, format_id, id_key, with_id
-from raftdoc.errors import KeyExpired, Moved, NotFound, RaftdocError
+from raftdoc.errors import Moved, NotFound, RaftdocError
 from raftdoc.ids import REVISION_ORDINAL_BITS, GroupId, Index
 from raftdoc.levels import Feature
 from raftdoc.routing.directory import ClusterDirectory
@@ -29,7 +29,7 @@ from raftdoc.routing.outcomes import (
 from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import Request
 from raftdoc.routing.retries import ROUTING_ERRORS, RoutingRetries
-from raftdoc.routing.router import Reroute, Router, may_be_misrouted
+from raftdoc.routing.router import Reroute, Router
 from raftdoc.statemachine import commands
 from raftdoc.statemachine.catalog.records import DatabaseRecord
 from raftdoc.statemachine.commands.bindings import Route
@@ -185,10 +185,6 @@ class CommandWriter:
             (key := request.idempotency) is None
             or (request.has_fresh_key and not self._predecessors.may_predate_split(database, key))
         ):
-            record = self._directory.database_record(database)
-            shard_key = record and self._placements.distribution_in(record, collection).shard_key
-            if record is not None and record.parts and shard_key and can_restart and request.layout is None:
-                return self._write_keyed(request, command, names, record, shard_key)
             replica = self._placements.local_replica(request, database, collection, document)
         if replica is not None:
             known = self._directory.database_record(database)
@@ -197,17 +193,6 @@ class CommandWriter:
         if can_restart:
             return self._retries.run(self._write_to_remote_group, request, database, command, names)
         return self._write_to_remote_group(request, database, command, names)
-
-    async def _write_keyed(
-        self, request: Request, command: bytes, names: WriteErrorContext, record: DatabaseRecord, shard_key: str
-    ) -> Outcome:
-        """Make the first attempt of a write whose idempotency key needs no lookup, in a collection with a shard key."""
-        try:
-            return await self._send_keyed(request._replace(layout=record.layout), command, names, shard_key)
-        except ROUTING_ERRORS as error:
-            if error.outcome != "not_applied" or not (may_be_misrouted(error) or isinstance(error, KeyExpired)):
-                raise
-        return await self._retries.run(self._write_to_remote_group, request, names[0], command, names)
 
     async def _reroute(
         self,

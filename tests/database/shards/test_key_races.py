@@ -10,9 +10,11 @@ import pytest_asyncio
 
 from raftdoc.database.statements.commits import TransactionCheck
 from raftdoc.database.writes.locator import DocumentLocator
+from raftdoc.database.writes.writes import CommandWriter
 from raftdoc.errors import DuplicateKey, TransactionConflict
+from raftdoc.routing.bind_batches import BindBatcher
 from raftdoc.statemachine.transactions.checks import unchanged_check
-from tests.database.shards.keyed import KEYED, Desk, find_values, insert_item
+from tests.database.shards.keyed import KEYED, Desk, check_digests, find_values, insert_item, with_fresh_key
 from tests.database.world import InProcessCluster
 
 A, B, X, Y = [next(find_values(4, shard)) for shard in range(4)]
@@ -57,6 +59,46 @@ async def test_delayed_insert_does_not_use_its_binding(
     with pytest.raises(DuplicateKey):
         await desk.insert(X, A)
     assert await desk.find({}) == [{"_id": X, "tenant": B}]
+
+
+@pytest.mark.parametrize("options", [KEYED, {"shard_key": "n"}, {}, None], ids=["same", "other", "no_key", "dropped"])
+@pytest.mark.parametrize("has_fresh_key", [False, True])
+@pytest.mark.parametrize(
+    ("id", "owner", "step"),
+    [(X, BindBatcher, "bind"), (X, CommandWriter, "_send_routed"), (A, CommandWriter, "_send_routed")],
+    ids=["before_bind", "after_bind", "in_home"],
+)
+async def test_first_attempt_of_an_insert_is_applied_once_in_a_collection_that_is_replaced_meanwhile(
+    desk: Desk,
+    monkeypatch: pytest.MonkeyPatch,
+    options: dict[str, object] | None,
+    has_fresh_key: bool,
+    id: str,
+    owner: type,
+    step: str,
+) -> None:
+    method = getattr(owner, step)
+
+    async def replace_and_continue(*arguments: Any, **keywords: Any) -> Any:
+        monkeypatch.setattr(owner, step, method)
+        await desk.store.drop_collection(*desk.target)
+        if options is not None:
+            await desk.store.create_collection(*desk.target, options)
+        return await method(*arguments, **keywords)
+
+    await desk.insert(Y, B)
+    monkeypatch.setattr(owner, step, replace_and_continue)
+    new_attempt = with_fresh_key(desk.world) if has_fresh_key else lambda: None
+    for _ in range(2 if has_fresh_key else 1):
+        await Desk(desk.world, request=new_attempt()).insert(id, A, n=B)
+    assert getattr(owner, step) is method
+    document = {"_id": id, "tenant": A, "n": B}
+    assert await desk.get(id) == document
+    for filter in ({}, {"tenant": A}, {"n": B}):
+        assert await desk.find(filter) == [document]
+    with pytest.raises(DuplicateKey):
+        await desk.insert(id, Y, n=Y)
+    check_digests(desk.world)
 
 
 async def test_node_that_does_not_know_the_key_finds_a_document_by_id(desk: Desk) -> None:
