@@ -7,7 +7,7 @@ filter.position({"_id": 1, "grades": [70, 87]}, ("grades",))          1, what th
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from itertools import compress, count, repeat
@@ -94,6 +94,7 @@ class BoundFilter(Record):
     _selector: Selector | None = None
     _decode: FieldsDecoder | None = None
     _required_text: bytes = b""
+    """If set, documents whose JSON lacks these bytes are not decoded: see `find_required_text`."""
 
     def matches(self, document: JsonValue) -> bool:
         # Compile the predicate on first use. `select` tests most documents without it, so it is often not needed.
@@ -124,22 +125,17 @@ class BoundFilter(Record):
             if self._decode is None:
                 self._decode = choose_fields_decoder(fields_of_filter(self._node))
                 self._required_text = find_required_text(self._node)
-            candidates = self._find_candidates(bodies)
-            decoded = self._decode([*map(bodies.__getitem__, candidates)])
-            return [*map(candidates.__getitem__, loop.select(decoded, self.matches, *operands))], None
+            if not self._required_text:
+                return loop.select(self._decode(bodies), self.matches, *operands), None
+            candidates = [*compress(count(), map(contains, bodies, repeat(self._required_text)))]
+            if 2 * len(candidates) > len(bodies):
+                # The search pays off only if it excludes about half of the documents.
+                self._required_text = b""
+            documents = self._decode([*map(bodies.__getitem__, candidates)])
+            return [*map(candidates.__getitem__, loop.select(documents, self.matches, *operands))], None
         except QueryOverBudget:
             # A whole document has a larger test budget than its fields, and the query may end before this document.
             return None, None
-
-    def _find_candidates(self, bodies: list[bytes]) -> Sequence[int]:
-        """Return the positions of the documents that may match, by searching their JSON without decoding it."""
-        if not self._required_text:
-            return range(len(bodies))
-        candidates = [*compress(count(), map(contains, bodies, repeat(self._required_text)))]
-        if len(candidates) == len(bodies):
-            # The text is too common to be worth the search.
-            self._required_text = b""
-        return candidates
 
 
 class Filter:
