@@ -348,7 +348,7 @@ class DocumentStore:
             return await self.components.split_aware_updates.change(request, database, collection, spec)
         except DuplicateKey as error:
             if error.index is None and (id := spec.single_target_id) is not None:
-                await check_upsert_permitted(self, request, database, collection, id)
+                await check_document_writable(self, request, database, collection, id)
             raise
 
     async def run_query(
@@ -740,13 +740,14 @@ async def get_document_or_none(
     return None
 
 
-async def check_upsert_permitted(
+async def check_document_writable(
     store: DocumentStore, request: Request, database: str, collection: str, id: DocumentId
 ) -> None:
-    """Deny an upsert whose new id belongs to a document that the caller may not write, as the state machine does.
+    """Deny a statement that names a document which the caller may not write, where the state machine cannot deny it.
 
-    The state machine reports a duplicate instead if a transaction has buffered the new document as an insert, or if the
-    other document is in another shard. Either error reveals that the id is taken.
+    The state machine never sees an update in a transaction that changes nothing. For an upsert whose id is taken, it
+    reports a duplicate if a transaction has buffered the new document as an insert, or if the other document is in
+    another shard. Either error reveals that the id is taken.
 
     Raises:
         AccessDenied: the document exists, and the caller's write filter excludes it.

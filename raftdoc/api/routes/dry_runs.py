@@ -25,7 +25,7 @@ from raftdoc.api.routes.openapi_schemas import COUNT_SCHEMA, ID, Schema, array_o
 from raftdoc.api.routes.transactions import require_document_id
 from raftdoc.database.statements.plan import DocumentEffect, UpdatePlan, UpdateSpec
 from raftdoc.database.statements.step import ComputedStatement, compute_statement
-from raftdoc.database.store import check_upsert_permitted
+from raftdoc.database.store import check_document_writable
 from raftdoc.document import check_id, id_to_json_value
 from raftdoc.errors import InvalidRequest, suppress_missing
 from raftdoc.levels import Feature
@@ -117,8 +117,9 @@ class DryRunRoutes(Resource):
             QueryBudget(on_loop=is_small and plan.is_entirely_cheap),
             request.deadline_ns,
         )
-        if result.upserted_id is not None:
-            await check_upsert_permitted(database, request, name, collection, result.upserted_id)
+        id = spec.single_target_id if result.matched > result.modified else result.upserted_id
+        if id is not None:
+            await check_document_writable(database, request, name, collection, id)
         members = {
             "matched": result.matched,
             "modified": result.modified,

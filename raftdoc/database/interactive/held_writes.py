@@ -28,7 +28,7 @@ from raftdoc.database.interactive.write_set import BufferedWrite, WriteSet
 from raftdoc.database.statements.items import BulkItem
 from raftdoc.database.statements.plan import UpdatePlan, UpdateSpec, is_slow_to_parse
 from raftdoc.database.statements.results import FilterUpdateResult
-from raftdoc.database.store import DocumentStore, check_upsert_permitted
+from raftdoc.database.store import DocumentStore, check_document_writable
 from raftdoc.database.updates.updates import restrict_spec_to_rights
 from raftdoc.errors import AccessDenied, DuplicateKey, InvalidCursor, InvalidRequest, NotFound, RaftdocError, TooLarge
 from raftdoc.levels import Feature
@@ -118,18 +118,37 @@ class StatementBuffer:
             with suppress(InvalidRequest):
                 computed = await self._compute(plans)
         computed = computed or await self._compute(plans[:1])
+        if self._request.caller is not None:
+            await self._drop_denied_statements([wanted, *wanted.following], computed)
         writes = [write for statement in computed for write in statement.writes]
         if (rejected := await self._buffer_writes(writes)) is not None:
             ends = accumulate([len(statement.writes) for statement in computed])
             if not (valid_count := bisect_right([*ends], rejected.position)):
                 if isinstance(rejected.error, DuplicateKey) and (id := computed[0].result.upserted_id) is not None:
                     names = self._transaction.database, self._collection
-                    await check_upsert_permitted(self._database, self._request, *names, id)
+                    await check_document_writable(self._database, self._request, *names, id)
                 raise rejected.error
             del computed[valid_count:]
         first, *following = [statement.result for statement in computed]
         first.following = following
         return first
+
+    async def _drop_denied_statements(self, specs: Sequence[UpdateSpec], computed: list[BufferedStatement]) -> None:
+        """End `computed` before a statement that changes nothing, but names a document that the caller may not write.
+
+        Raises:
+            AccessDenied: that is the first statement.
+        """
+        names = self._transaction.database, self._collection
+        for position, (spec, statement) in enumerate(zip(specs, computed, strict=False)):
+            if statement.result.matched and not statement.writes and (id := spec.single_target_id) is not None:
+                try:
+                    await check_document_writable(self._database, self._request, *names, id)
+                except AccessDenied:
+                    if not position:
+                        raise
+                    del computed[position:]
+                    return
 
     async def _build_plans(self, wanted: UpdateSpec) -> list[UpdatePlan]:
         specs, database = [wanted, *wanted.following[: BATCH_STATEMENTS_MAX - 1]], self._database

@@ -14,8 +14,9 @@ from raftdoc.statemachine.capped.order import OrderIndex
 from raftdoc.statemachine.changes.log import DELETE, INSERT, REPLACE, DocumentWrite, Operation
 from raftdoc.statemachine.collection import DOCUMENT_FORMAT, DOCUMENT_HEADER, Collection
 from raftdoc.statemachine.database_slice import DatabaseSlice
+from raftdoc.statemachine.documents.guards import WriteGuards
 from raftdoc.statemachine.documents.results import ItemResult
-from raftdoc.statemachine.documents.shard_keys import check_shard_key
+from raftdoc.statemachine.documents.shard_keys import check_id_not_elsewhere, check_shard_key
 from raftdoc.statemachine.documents.time_series import sort_meta_fields
 from raftdoc.statemachine.documents.validation import build_view_write_error, check_document
 from raftdoc.statemachine.effort import DOCUMENT_EFFORT
@@ -68,7 +69,7 @@ def write_document(
     if collection.rules is not None and not decided:
         document = sort_meta_fields(target, collection, document)
     if target.guards is not None:
-        target.guards.check_write(collection.name, old, document, _list_earlier_times(target))
+        _check_permitted(target, target.guards, collection, id_key, old, document)
     if collection.shard_key is not None and not decided:
         check_shard_key(target, collection, id_key, old, document)
     violations = staged.violations
@@ -109,6 +110,15 @@ def _evict_or_defer(target: DatabaseSlice, collection: Collection, order: OrderI
         evict_over_cap(target, collection, order, inserted_bytes)
     else:
         target.pending_evictions.append((collection, order, inserted_bytes))
+
+
+def _check_permitted(
+    target: DatabaseSlice, guards: WriteGuards, collection: Collection, id_key: bytes, old: bytes | None, new: bytes
+) -> None:
+    if old is None and not target.is_draft:
+        # Report a duplicate id before a denial, as without shards.
+        check_id_not_elsewhere(target, collection.name, id_key)
+    guards.check_write(collection.name, old, new, _list_earlier_times(target))
 
 
 def _list_earlier_times(target: DatabaseSlice) -> list[int]:

@@ -31,6 +31,9 @@ from tests.support.long import extended_case, long_case
 
 SEEDS = [0, 1, extended_case(2), extended_case(7), *map(long_case, [*range(3, 7), *range(8, 120)])]
 """Seeds 2 and 7 cover both kinds of row filter that `start` grants, one without and one with a collation."""
+KEYED_SEED_MIN = 120
+"""From this seed on, the collection has a shard key, which some statements change."""
+SEEDS += [extended_case(KEYED_SEED_MIN), *map(long_case, range(KEYED_SEED_MIN + 1, 160))]
 STATEMENT_COUNT = 20
 HTTP_PORT, MONGO_PORT, PASSWORD = 8100, 27100, "correct horse"
 IGNORING_CASE, SIMPLE = {"locale": "en", "strength": 2}, {"locale": "simple"}
@@ -184,17 +187,24 @@ class Ways:
         return MigrationDatabase(sender, "shop", CallOptions())["c"]
 
 
-async def observe(way, statement):
-    """Return the summary of a result, or the kind of an error."""
+async def observe(way, statement, codes=None):
+    """Return the summary of a result, or the kind of an error. Add the code of an error to `codes`."""
+
+    def describe(code):
+        if codes is not None:
+            # `invalid_line` is the documented code of an invalid statement in a line of a bulk or a transaction.
+            codes.add("invalid_query" if code == "invalid_line" else code)
+        return "error", ERRORS.get(code, "invalid")
+
     try:
         result = await way(statement)
     except raftdoc.BulkWriteError as error:
         failures = (error.problem or {}).get("errors")
-        return "error", ERRORS.get((failures[0]["error"] if failures else error.results[0].error)["code"], "invalid")
+        return describe((failures[0]["error"] if failures else error.results[0].error)["code"])
     except pymongo.errors.BulkWriteError as error:
-        return "error", ERRORS.get(error.details["writeErrors"][0]["code"], "invalid")
+        return describe(error.details["writeErrors"][0]["code"])
     except (raftdoc.RaftdocError, pymongo.errors.OperationFailure) as error:
-        return "error", ERRORS.get(error.code, "invalid")
+        return describe(error.code)
     summary = result if result in (NotImplemented, Ellipsis) else summarize(result)
     return "result", 0 if summary == (0, 0, False) else summary
 
@@ -223,7 +233,9 @@ async def start(stack, random, number, **more_options):
         ]
         await admin.create_user("bob", PASSWORD, grants=grants)
         client, login = await connect(user="bob", password=PASSWORD), {"username": "bob", "password": PASSWORD}
-    database = await admin.create_database("shop", {"parts": 3} if random.random() < 0.5 else {})
+    database = await admin.create_database(
+        "shop", {"parts": 3} if random.random() < 0.5 or "shard_key" in more_options else {}
+    )
     options = {"validator": {"n": {"$not": {"$gte": 10}}}} | ({"collation": IGNORING_CASE} if number % 2 else {})
     collection = await database.create_collection("c", options | more_options)
     await collection.create_index("code", unique=True, sparse=True)
@@ -236,15 +248,15 @@ async def start(stack, random, number, **more_options):
 async def compare_ways(seed):
     random, kinds = Random(seed), set()
     async with AsyncExitStack() as stack:
-        collection, ways = await start(stack, random, seed)
+        collection, ways = await start(stack, random, seed, **({"shard_key": "team"} if seed >= KEYED_SEED_MIN else {}))
         documents = []
         for _ in range(STATEMENT_COUNT):
-            statement, expected = draw_statement(random), None
+            statement, expected, codes = draw_statement(random), None, set()
             for name in ["by_request", *sorted({name for name in vars(Ways) if name[:3] == "by_"} - {"by_request"})]:
                 if documents != DOCUMENTS:
                     await collection.delete_many({})
                     await collection.insert_many(DOCUMENTS)
-                kind, value = await observe(getattr(ways, name), statement)
+                kind, value = await observe(getattr(ways, name), statement, codes)
                 documents = await collection.find({}, sort=[("_id", 1)], collation=SIMPLE).to_list()
                 expected = expected or (kind, value, documents)
                 if value is NotImplemented:
@@ -255,6 +267,9 @@ async def compare_ways(seed):
                     assert documents == DOCUMENTS or "transaction" not in name, where
                 else:
                     assert (kind, expected[1] if value is Ellipsis else value, documents) == expected, where
+            if statement.method != "update_many":
+                # The codes of HTTP are strings, and those of drivers are numbers.
+                assert len(codes) == len({*map(type, codes)}), f"{codes}: {statement}"
             kinds.add(expected[0])
     assert kinds == {"result", "error"}, "the draw is one-sided"
 
@@ -290,6 +305,7 @@ def test_upsert_of_a_taken_id_gets_the_same_error_in_every_way(seed, setup, opti
     documents = [DOCUMENTS[0], DOCUMENTS[2] | {"team": "b"}]
     valid, invalid = {"$set": {"n": 2}}, {"$inc": {"state": 1}}
     cases = [(1, valid, "duplicate"), (3, valid, "denied"), (1, invalid, "invalid"), (3, invalid, "invalid")]
+    cases += [(1, {"$set": {"team": team}}, "duplicate") for team in "bcd"]
 
     async def run():
         async with AsyncExitStack() as stack:
@@ -301,6 +317,21 @@ def test_upsert_of_a_taken_id_gets_the_same_error_in_every_way(seed, setup, opti
                     outcome = await observe(getattr(ways, name), statement)
                     assert outcome in [("error", error), ("result", NotImplemented)], f"{name}: {statement}"
             assert await collection.find({}, sort=[("_id", 1)]).to_list() == documents
+
+    with asyncio.Runner(loop_factory=partial(LoopbackLoop, 0, monkeypatch)) as runner:
+        runner.run(run())
+
+
+def test_update_that_changes_nothing_in_a_read_only_document_is_denied_in_every_way(monkeypatch):
+    async def run():
+        async with AsyncExitStack() as stack:
+            collection, ways = await start(stack, Random(0), 6)
+            await collection.insert_many(DOCUMENTS)
+            for method in ["update_one", "update_many"]:
+                statement = Statement(method, {"_id": 3}, [{"$set": {"state": "open"}}], {})
+                for name in [name for name in vars(Ways) if name[:3] == "by_"]:
+                    outcome = await observe(getattr(ways, name), statement)
+                    assert outcome in [("error", "denied"), ("result", NotImplemented)], f"{name}: {statement}"
 
     with asyncio.Runner(loop_factory=partial(LoopbackLoop, 0, monkeypatch)) as runner:
         runner.run(run())
