@@ -18,7 +18,7 @@ from xxhash import xxh3_128_digest
 
 from raftdoc.document import JsonValue
 from raftdoc.document.path import MISSING, parse_path
-from raftdoc.errors import escape_pointer_token
+from raftdoc.errors import NotIndexable, escape_pointer_token
 from raftdoc.query.indexes.definition import IndexDefinition, IndexFields, build_invalid_index_error, parse_direction
 from raftdoc.query.indexes.entries import IndexEntries
 from raftdoc.query.indexes.keys import ascending_field_key
@@ -98,14 +98,27 @@ class HashedKeyMaker:
         work = work or IndexingBudget(None)
         if self._membership is not None and not self._membership.includes(document, work):
             return IndexEntries({}, self._plain)
-        values = extract_non_array_values(document, self._paths, self._name, HASHED_ARRAY_ERROR)
-        if self._sparse and all(value is MISSING for value in values):
+        key = self._build_key(document)
+        if not key:
             return IndexEntries({}, self._plain)
-        keys = [*map(ascending_field_key, values)]
-        keys[self._position] = _hash_key(keys[self._position])
-        key = b"".join(keys)
         work.charge_key(len(key), self._name)
         return IndexEntries({key: b""}, self._plain)
+
+    def build_scalar_entry(self, document: dict[str, JsonValue]) -> tuple[bytes, bytes] | None:
+        """See `OrderedKeyMaker.build_scalar_entry`."""
+        try:
+            return self._build_key(document), b""
+        except NotIndexable:
+            return None
+
+    def _build_key(self, document: dict[str, JsonValue]) -> bytes:
+        """Return the key of a document's entry, which is empty if a sparse index omits the document."""
+        values = extract_non_array_values(document, self._paths, self._name, HASHED_ARRAY_ERROR)
+        if self._sparse and all(value is MISSING for value in values):
+            return b""
+        keys = [*map(ascending_field_key, values)]
+        keys[self._position] = _hash_key(keys[self._position])
+        return b"".join(keys)
 
 
 def _hash_key(key: bytes) -> bytes:

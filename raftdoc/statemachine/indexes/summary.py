@@ -20,7 +20,7 @@ class IndexSummary:
         """The paths of each unique index."""
         self.has_arrays = any(index.is_multikey for index in definitions)
         self.are_all_plain = all(map(_is_plain, definitions))
-        """Whether all indexes are ready, ordered and without special options, as the fast path of writes requires."""
+        """Whether all indexes are ready, ordered or hashed, and have no special options, as the fast path requires."""
         self.covered_fields: list[frozenset[str]] | None = None
         """For each index, the top-level fields that it reads.
 
@@ -36,7 +36,8 @@ class IndexSummary:
 def _is_plain(index: IndexDefinition) -> bool:
     """Return whether an index is complete, and its entries depend only on the values of its fields."""
     has_options = index.partial is not None or index.collation is not None or index.prepare_unique
-    return index.kind is ORDERED_KIND and index.state == "ready" and not has_options and not has_array_position(index)
+    is_supported = index.kind is ORDERED_KIND or index.kind is HASHED_KIND
+    return is_supported and index.state == "ready" and not has_options and not has_array_position(index)
 
 
 NO_INDEXES = IndexSummary(())

@@ -28,6 +28,9 @@ OF_ANOTHER_KIND = update_steps.replace_step(id_key("absent"), body("absent", {})
 
 _flat_values = st.sampled_from([1, 1.0, 1e16, True, None, "x", "y" * 3000, {"b": 1}, {"b": 1.0}, {"$numberLong": "1"}])
 flat_bodies = st.dictionaries(st.sampled_from("abn"), _flat_values)
+hashed_specifications = st.fixed_dictionaries(
+    {"fields": st.sampled_from([{"a": "hashed"}, {"b": 1, "a.b": "hashed"}]), "sparse": st.booleans()}
+)
 
 
 def create_index(**specification: Any) -> bytes:
@@ -186,7 +189,7 @@ def test_transaction_in_batches_stores_the_bytes_of_the_general_path(indexes, ol
 
 @settings(max_examples=scale_example_count(150), deadline=None)
 @given(
-    st.lists(specifications, min_size=1, max_size=3),
+    st.lists(specifications | hashed_specifications, min_size=1, max_size=3),
     st.lists(st.tuples(st.sampled_from("xyz"), st.none() | bodies | flat_bodies | flat_bodies), max_size=12),
 )
 def test_fast_path_for_scalar_entries_stores_the_bytes_of_the_general_path(indexes, writes) -> None:
