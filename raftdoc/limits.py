@@ -223,12 +223,12 @@ INDEX_STEP_DOCUMENTS_MAX: Final = 400
 INDEX_STEP_BYTES_MAX: Final = 128 * KIB
 """One step of an index build is applied without yielding, and takes about 3 ms."""
 INDEX_LONG_STEP_DOCUMENTS_MAX: Final = 3000
-"""The most documents in one step of an index build while no client is writing (a *long step*).
+"""The document limit of a *long step*: a step of an index build that runs while no client is writing.
 
 The leader computes the index entries of such a step in a thread, and sends them to all replicas.
 """
 INDEX_STEPS_IN_FLIGHT_MAX: Final = 3
-"""The most index build steps in flight while no client writes. A new write may wait about 4 ms for each of them."""
+"""The limit on index build steps in flight while no client writes. Each step can delay a new write by about 4 ms."""
 INDEX_STEPS_IN_FLIGHT_MAX_BUSY: Final = 8
 """Maximum build steps in flight while clients write. They run in the same cycles as client writes: 3 ms in total."""
 INDEX_STEP_DOCUMENTS_MAX_BUSY: Final = 52
@@ -493,10 +493,10 @@ FLUSH_KEYS: Final = 100_000
 A limit in log bytes would not be enough: an indexed document changes many keys with few bytes.
 """
 FLUSH_PRECOMPUTED_DIVISOR: Final = 3
-"""This many index entries that the leader has precomputed count as one key towards FLUSH_KEYS.
+"""Index entries that the leader has precomputed are divided by this number when they count towards FLUSH_KEYS.
 
-They replay that much faster than other keys. Counting them in full would cause more flushes, and the resulting
-compactions would take a sixth of an index build's CPU time.
+They are that many times faster to replay than other keys. Counting them in full would cause more flushes, and the
+resulting compactions would take a sixth of an index build's CPU time.
 """
 FLUSH_DELETION_WEIGHT: Final = 3
 """A deleted key counts this many times towards FLUSH_KEYS.

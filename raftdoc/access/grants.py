@@ -50,8 +50,7 @@ class Verb(StrEnum):
     UPDATE = "update"
     DELETE = "delete"
     SCHEMA = "schema"
-    """Includes `define` and `alter`. It also allows sharding, configuring, renaming and restoring a database.
-    """
+    """Includes `define` and `alter`. It also allows sharding, configuring, renaming and restoring a database."""
     DEFINE = "define"
     """Allows creating a database, and creating, renaming and dropping collections and indexes."""
     ALTER = "alter"

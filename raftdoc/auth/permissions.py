@@ -367,7 +367,7 @@ def can_read_former_name(request: Request, database: str, former_name: str) -> b
 
 
 def check_may_hold(request: Request, database: str) -> None:
-    """Raise AccessDenied if a request wants its changes retained like a migration's, without the right for that."""
+    """Raise AccessDenied if a request asks to retain its changes for an undo, but the caller lacks `schema`."""
     if request.is_held and request.caller is not None:
         request.caller.rights.require(Verb.SCHEMA, database)
 

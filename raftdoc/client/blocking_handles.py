@@ -217,7 +217,7 @@ class Watch(Generic[DocumentT]):
                 yield change
 
     def _read_ahead(self, batch_s: float) -> Iterator[Change[DocumentT]]:
-        """Iterate a feed that ends, with one thread switch per `batch_s` of reading. This does not advance `token`."""
+        """Iterate a finite feed, with one thread switch per `batch_s` of reading. This does not advance `token`."""
 
         async def read_batches() -> AsyncGenerator[list[Change[DocumentT]], None]:
             batch, stop_s = [], monotonic() + batch_s

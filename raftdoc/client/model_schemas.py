@@ -97,9 +97,7 @@ def _branches_of(schema: Schema) -> list[Schema]:
 class _SchemaBuilder:
     def __init__(self) -> None:
         self.definitions: dict[str, Schema] = {}
-        """The schema of each pydantic class, by class name. `widen_schema` matches a stored schema with it by that
-        name.
-        """
+        """The schema of each pydantic class, by class name. `widen_schema` uses the name to match stored schemas."""
         self._names: dict[type, str] = {}
 
     def build(self, declared: StoredType, outer: tuple[StoredType, ...]) -> Schema:

@@ -113,7 +113,7 @@ class CallOptions:
     """A label for the writes, such as the name of a script. It is shown in the history of each changed document."""
 
     hold: bool = False
-    """Whether the database retains the writes for `migrate --undo`. Migrations set this; it needs `schema`."""
+    """Whether the database retains the writes for `migrate --undo`. Set by migrations; needs the `schema` right."""
 
     typed: bool = False
     """Whether to read dates, binary data, decimals and NaN as datetime, bytes, Decimal and float.

@@ -17,7 +17,7 @@ IMPLIED_FIELDS: Final[dict[str, JsonObject]] = {
     "delete": {"delete": True},
     "find-and-modify": {"return": "before"},
 }
-"""The request fields that each endpoint implies. `/dry-run` replaces all three endpoints, so it needs them stated."""
+"""The request fields that each endpoint implies. A request to `/dry-run` must state them explicitly."""
 
 
 async def run_statement(run: TransactionRun, collection: str, endpoint: str, body: JsonObject) -> JsonObject:

@@ -84,7 +84,7 @@ class TransactionRead:
         return await self._read(method, path, _with_default_collation(details, run.collations[path]))
 
     async def post(self, collection: str, endpoint: str, body: JsonObject) -> JsonObject:
-        """Send a request that is plain JSON to an endpoint of a collection, and return the response as plain JSON."""
+        """POST plain JSON to an endpoint of a collection, and return the response as plain JSON."""
         run = self._run
         path = build_path("dbs", run.database, "collections", collection, endpoint)
         # Always request exact types, whatever the options say, because the values may be written back.

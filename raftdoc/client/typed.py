@@ -86,7 +86,7 @@ def seconds_to_duration(seconds: decimal.Decimal | float) -> datetime.timedelta:
 
 
 def is_object_id(value: object) -> bool:
-    """Return whether this is pymongo's class `ObjectId` or one of its objects, without importing pymongo."""
+    """Return whether `value` is pymongo's `ObjectId` class or an instance of it, without importing pymongo."""
     return getattr(value, "_type_marker", None) == _OBJECT_ID_MARKER
 
 

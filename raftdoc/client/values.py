@@ -48,7 +48,7 @@ else:
 
 _ORJSON_OPTIONS = orjson.OPT_PASSTHROUGH_DATETIME | orjson.OPT_PASSTHROUGH_DATACLASS
 _PATH_DEPTH_MAX: Final = 16
-"""The most levels to descend when locating a value that cannot be encoded. It ends the search in a cyclic value."""
+"""The depth limit of the search for a value that cannot be encoded. It ends the search if the value is cyclic."""
 _UNCHANGED_TYPES: Final = frozenset({str, int, bool, type(None), datetime, Decimal, bytes})
 
 

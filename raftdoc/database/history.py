@@ -1,6 +1,6 @@
 """Past states of a database: snapshots for repeated reads, and the mapping of operation times to log positions.
 
-    snapshot = await history.snapshot(request, "shop")
+    snapshot = await history.take_snapshot(request, "shop")
     request = request._replace(at=snapshot.indexes)     the request's queries now see that state, on any node
 
 A snapshot is just one log index per group. A replica reconstructs that state by undoing the changes logged since then

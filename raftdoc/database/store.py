@@ -343,7 +343,7 @@ class DocumentStore:
     async def _upsert_with_row_filter(
         self, request: Request, database: str, collection: str, spec: UpdateSpec
     ) -> FilterUpdateResult:
-        """Run an upsert. If its id is taken, the error does not depend on which shard has the other document."""
+        """Run an upsert. If the caller may not write the document that has its id, raise AccessDenied."""
         try:
             return await self.components.split_aware_updates.change(request, database, collection, spec)
         except DuplicateKey as error:
@@ -743,7 +743,7 @@ async def get_document_or_none(
 async def check_document_writable(
     store: DocumentStore, request: Request, database: str, collection: str, id: DocumentId
 ) -> None:
-    """Deny a statement that names a document which the caller may not write, where the state machine cannot deny it.
+    """Check that the caller may write the document `id`, in the cases that the state machine cannot check.
 
     The state machine never sees an update in a transaction that changes nothing. For an upsert whose id is taken, it
     reports a duplicate if a transaction has buffered the new document as an insert, or if the other document is in

@@ -1,10 +1,10 @@
 """Keeps the reads of a transaction in one snapshot until its first write, so that a read-only one needs no commit.
 
 Without shards, the snapshot is the state that served the first read, and costs nothing. With shards, it consists of the
-states of the local replicas just before that read, provided that none of them is being written. A later read sees the
-present, because a transaction that goes on to write would conflict on anything older. Then:
+states of the local replicas just before that read, provided that none of them is being written. A later read uses the
+current state, because a transaction that goes on to write would conflict if it had read anything older. Then:
 
-1. If its result was the same in the snapshot, nothing happens.
+1. If the read would have had the same result in the snapshot, nothing changes.
 2. Otherwise, if all reads so far are still valid, the snapshot moves to the present (a read refresh), unless the
    transaction has used up its `RefreshBudget`.
 3. Otherwise the transaction can no longer write. The snapshot is frozen, and serves this read and all later ones.
@@ -141,7 +141,7 @@ class TransactionSnapshots:
         return request.report.indexes
 
     async def take_from_local_shards(self, request: Request, database: str) -> Snapshot:
-        """Return a snapshot of the local shards, or () if that would need a pause in writes or the change log."""
+        """Return a snapshot of the local shards, or () if that would have to pause writes or use the change log."""
         if not self._standstill.list_local_shards(database):
             return ()
         return await self._standstill.try_take_locally(self._build_short_request(request), database)
@@ -157,7 +157,8 @@ class TransactionSnapshots:
         with suppress(Compacted, NotFound, Resharded):
             for group, index in served.items():
                 replica = self._directory.group_replica(group)
-                # Safety: with shards, a read also sees the committed transactions that are only prepared at its index.
+                # Fast path: the read was served exactly at the snapshot's index. Safety: in a sharded database, the
+                # shard must also have had no prepared transaction, because a read sees the writes of a committed one.
                 if oldest.get(group, index) == index == at[group] and (len(at) == 1 or _is_settled_at(replica, index)):
                     continue
                 if replica is None or max(index, at[group]) > replica.machine.applied_index:
@@ -177,9 +178,9 @@ class TransactionSnapshots:
         """
         collection, _, (kind, subject, argument, *rest) = read
         if kind == CheckKind.SINCE:
-            # First see in the undo log whether the collection is unchanged. The check below fails for a filter that is
-            # too large to evaluate inline. The snapshot would then be advanced needlessly, which adds log entries, and
-            # those would make the next read advance it again.
+            # First check in the undo log whether the collection is unchanged. The check below fails for a filter that
+            # is too large to evaluate inline. The snapshot would then be advanced needlessly, which adds log entries,
+            # and those would make the next read advance it again.
             if _is_surely_unchanged(database_machine(replica), collection, since):
                 return True
             read = read._replace(check=(kind, subject, ((replica.group, since),), *rest))
@@ -252,18 +253,19 @@ def _is_settled_at(replica: Replica | None, index: Index) -> bool:
 def _validate_inline(
     request: Request, database: str, replica: Replica, checks: Sequence[TransactionCheck]
 ) -> bool | None:
-    """Return whether checks pass in the present state of a replica, or None if finding out would take long."""
+    """Return whether the checks pass in a replica's current state, or None if they are too slow to run inline."""
     if not checks:
         return True
     command = _encode_checks([restrict_check_to_rights(request, database, each) for each in checks])
     with closing((machine := database_machine(replica)).open_draft()) as draft:
-        # Safety: if a prepared transaction has committed, queries see its writes before the change log has them.
+        # Safety: also check against the prepared transactions. Queries see the writes of a committed one before the
+        # change log has them.
         draft.respect_locks(machine.prepared)
         return draft.validate_inline(command)
 
 
 def _select_validatable(shard: Replica, checks: Sequence[TransactionCheck]) -> list[TransactionCheck]:
-    """Return the query checks that a local replica can validate, because it has applied the state that they read."""
+    """Return the query checks that a local replica can validate: those whose read index it has already applied."""
     if len(checks) > ON_LOOP_STEPS_MAX or not database_machine(shard).keeps_old_documents:
         return []
     queries = [(each, dict(each.check[2]).get(shard.group)) for each in checks if each.check[0] == CheckKind.SINCE]

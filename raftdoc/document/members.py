@@ -22,7 +22,7 @@ FieldsDecoder: TypeAlias = Callable[[list[bytes]], list[dict[str, Any]]]
 DECODED_TOGETHER_MIN: Final = 4
 """With fewer documents, decoding each one in full is faster than building a decoder for their fields."""
 NAMES_MAX: Final = 32
-"""The most field names in one decoder. It compares each field with every name, so more names would save no time."""
+"""The limit on field names per decoder. A decoder compares each field with every name, so more would save no time."""
 DECODERS_MAX: Final = 512
 NAMES_CHARS_MAX: Final = 2048
 """The maximum total length of one decoder's names. Decoders are cached, and a query's names can be megabytes long."""

@@ -132,7 +132,7 @@ class TransactionRunner:
     async def _run_statement(self, command: MongoCommand, row: CommandSpec) -> Body:
         """Run a command in a transaction. Cancelling it aborts the transaction, unless the commit has started.
 
-        It gets a task only if it has to wait: see `routing.fast_path`.
+        The command gets its own task only if it has to wait: see `routing.fast_path`.
 
         Raises:
             Cancelled: replaces the response, or a transient error that would make the driver retry the transaction.
@@ -182,7 +182,8 @@ class TransactionRunner:
             transaction.is_snapshot_unused = False
             await self._join_transaction(command, transaction)
             if command.name == "getMore":
-                # A cursor must not suspend between the check that it is idle and the start of its batch.
+                # Switch to a task now, because `getMore` must not suspend between checking that its cursor is idle and
+                # starting the batch.
                 await ensure_task()
             answer = self._admission.handle_when_admitted(command, row)
             if not isinstance(answer, dict):
@@ -229,7 +230,7 @@ class TransactionRunner:
             )
 
     async def _begin_transaction(self, command: MongoCommand, transaction: OpenTransaction, collection: str) -> None:
-        """Prepare a transaction for a command that has `startTransaction`. A driver may send several such commands.
+        """Set up a transaction for a command that has `startTransaction`. A driver may send several such commands.
 
         Raises:
             CommandRefused: a serializable transaction has `atClusterTime`.

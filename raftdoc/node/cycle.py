@@ -10,9 +10,9 @@ queued events, steps every affected replica, and then does each of these things 
     5. every Ready                 -> one frame per peer, and one log frame for the log writer
     6. apply, in slices            -> waiting calls get their results; a leader's next entry is computed in advance
 
-On a saturated node, a group skips the proposals until its previous entry is committed, unless that entry is large or
+On a saturated node, a group delays its proposals until its previous entry is committed, unless that entry is large or
 its quorum is in another region. Every entry costs an append, an acknowledgement, a commit and an engine write on each
-replica, and with many groups these would otherwise serve only one or two commands.
+replica, and with many groups each entry would otherwise hold only one or two commands.
 
 The groups of a heavy tenant skip the proposals and apply. They get those in a cycle that `fairness` starts for them.
 
@@ -159,7 +159,8 @@ class CycleRunner:
     def _is_batching(self, replica: Replica) -> bool:
         """Return whether a replica's queued commands wait for its previous entry to be committed.
 
-        They need no cycle meanwhile: an acknowledgement, a completed log write or the next tick touches the replica.
+        No cycle has to be scheduled for these commands: an acknowledgement, a completed log write or the next tick will
+        bring the replica into a cycle.
         """
         node = self._node
         # While a tenant is heavy, `fairness` decides the order of the work.
@@ -191,8 +192,9 @@ class CycleRunner:
         outbox = self._node.outbox
         while True:
             records, notes = self._collect_ready(touched)
-            # Send before writing, so that the peers write to their disks in parallel with this node. On a
-            # saturated node, the small messages wait for the write, and share a frame with its acknowledgements.
+            # Send before writing, so that the peers write to their disks in parallel with this node. A saturated node
+            # delays its small messages until after the write, so that they can share a frame with the write's
+            # acknowledgements.
             outbox.send(holds_small=bool(records and self._node.admission.saturated_ticks))
             if not records:
                 return None

@@ -1,8 +1,8 @@
 """Decides when the next cycle starts.
 
 Much of a cycle's cost does not depend on how many requests it serves: an entry and an engine write for each group, a
-frame for each peer, and a log write. With many groups, a cycle in every iteration of the event loop has one or two
-commands for each entry, and a saturated node spends a fifth of its time on that overhead.
+frame for each peer, and a log write. If a node with many groups ran a cycle in every iteration of the event loop, each
+entry would hold only one or two commands, and a saturated node would spend a fifth of its time on that overhead.
 
 So a saturated node first runs its other work, which adds requests to the coming cycle. The node never sleeps for this:
 the cycle starts after the first iteration that had nothing else to do. A node that is not saturated starts each cycle
@@ -18,14 +18,15 @@ from typing import Final
 from raftdoc.limits import NS_PER_MS, NS_PER_US
 
 IDLE_ITERATION_NS_MAX: Final = 60 * NS_PER_US
-"""An iteration that used less CPU time than this has found no work. An empty one takes about 10 us."""
+"""An event loop iteration that uses less CPU time than this counts as idle. An empty iteration takes about 10 us."""
 OTHER_WORK_RATIO_MAX: Final = 4
-"""A cycle is postponed only until the work since the last cycle has cost this many times as much as that cycle.
+"""A postponed cycle starts at the latest when other work has used this multiple of the last cycle's CPU time.
 
-Cycles that take less than a fifth of the time have little to save. So a few writes beside a flood of reads barely wait.
+Once cycles take under a fifth of the CPU time, postponing them further saves little. The limit also keeps the latency
+of a few writes low during a flood of reads.
 """
 OTHER_WORK_NS_MAX: Final = 10 * NS_PER_MS
-"""The most work for which a cycle is postponed. It is well below a tick, so heartbeats and leases are unaffected."""
+"""The limit on a cycle's delay, in CPU time. It is well below a tick, so heartbeats and leases are unaffected."""
 
 
 class CycleScheduler:
@@ -34,7 +35,7 @@ class CycleScheduler:
     def __init__(
         self, run_cycle: Callable[[], bool], may_postpone: Callable[[], bool], cpu_ns: Callable[[], int]
     ) -> None:
-        """`run_cycle` returns whether work is left that did not fit into the cycle. Such work is not postponed."""
+        """`run_cycle` returns True if it has left work for the next cycle. That next cycle is then not postponed."""
         self._run_cycle = run_cycle
         self._may_postpone = may_postpone
         self._cpu_ns = cpu_ns
@@ -45,7 +46,7 @@ class CycleScheduler:
         self._checked_ns = 0
 
     def schedule(self) -> None:
-        """Schedule a cycle. The caller has checked `is_scheduled`."""
+        """Schedule a cycle. Call this only if `is_scheduled` is false."""
         self.is_scheduled = True
         if self._due_ns:
             self._checked_ns = self._cpu_ns()

@@ -19,14 +19,14 @@ from typing import Final
 from raftdoc.limits import NS_PER_MS, NS_PER_S
 
 USUAL_LIMIT: Final = 32
-"""The initial limit, and normally the lowest one unless callers leave.
+"""The initial concurrency limit of a lane. The limit normally goes lower only if callers abandon their requests.
 
-Concurrent requests share log entries, frames and fsyncs. With a lower limit, each would need more CPU time.
+Concurrent requests share log entries, frames and fsyncs. With a lower limit, each request would need more CPU time.
 """
 COMPETING_LIMIT: Final = 8
 """The lowest limit for short requests that compete for documents or threads, and so gain nothing from concurrency."""
 COMPETING_REQUESTS: Final = 4 * USUAL_LIMIT
-"""After a sign of competition, COMPETING_LIMIT applies until this many more requests have finished."""
+"""After `Lane.on_competition`, COMPETING_LIMIT applies until this many more requests have finished."""
 LIMIT_MIN: Final = 2
 SLOWDOWN_NS_MAX: Final = 50 * NS_PER_MS
 """A request is slow if it takes this much longer than the fastest one. It spans dozens of cycles and query slices."""
@@ -58,7 +58,7 @@ class Lane:
     """The mean time that recent requests were in progress."""
     patience_ns: float = PATIENCE_NS_MAX
     competing_count: int = 0
-    """For how many more requests the lane counts as competing."""
+    """The number of requests that must still finish before COMPETING_LIMIT stops applying."""
 
     @property
     def is_patient(self) -> bool:
@@ -66,7 +66,7 @@ class Lane:
         return self.patience_ns > PATIENCE_NS_MAX / 2
 
     def on_competition(self) -> None:
-        """Record that a request has been slowed down by others in a way that batching cannot make up for."""
+        """Record that a request has competed with others for a document or a thread, so the limit may go lower."""
         self.competing_count = COMPETING_REQUESTS
 
     def on_finished(self, took_ns: int, *, is_wasted: bool, is_saturated: bool) -> None:

@@ -263,7 +263,7 @@ class Node:
             self._cycles.schedule()
 
     def _may_postpone_cycle(self) -> bool:
-        # While a tenant is heavy, `fairness` decides the order of the work.
+        # Don't postpone while a heavy tenant has a backlog, because `fairness` then decides the order of the work.
         return self.admission.saturated_ticks > 0 and not self.is_tick_due and not self.fairness.backlogs
 
     @property

@@ -80,7 +80,7 @@ class Outbox:
             items.append((group, message))
 
     def send(self, *, holds_small: bool = False) -> None:
-        """Pass every frame to the transport. With `holds_small`, the heartbeat lane waits for the next call."""
+        """Pass all frames to the transport. With `holds_small`, delay heartbeats and small messages by one call."""
         if not holds_small:
             if self._beats:
                 beats, self._beats = self._beats, {}

@@ -54,7 +54,7 @@ from raftdoc.statemachine.transactions.locks import BUSY
 
 _DEADLINE_OF: Final = attrgetter("deadline_ns")
 BLOCKED_MAX: Final = PROPOSALS_WAITING_MAX // 2
-"""The most commands that may wait for locked documents. The rest of the queue is kept for commands that can proceed."""
+"""The limit on commands that wait for locked documents. The rest of the queue is reserved for unblocked commands."""
 
 
 class QueuedCommandInfo(NamedTuple):
@@ -162,8 +162,8 @@ class ProposalQueue:
         whole.
         """
         large = [proposal for proposal in self.queued if self._is_large(proposal.command)]
-        # Sort last the commands that wait for a locked document. Otherwise they could use up the byte budget, or be
-        # chosen for sending, ahead of the lock owner's own command, for which they are waiting.
+        # Move the commands that wait for a locked document to the end. Otherwise they could use up the byte budget, or
+        # be sent first, and so hold up the lock owner's command, for which they are waiting.
         large.sort(key=attrgetter("is_blocked"))
         for proposal, byte_count in zip(large, accumulate([len(each.command) for each in large]), strict=True):
             if byte_count > LARGE_WAITING_BYTES_MAX:
@@ -245,17 +245,17 @@ class ProposalQueue:
     def _partition_by_commits(
         self, blocked: list[Proposal], taken: list[Proposal], estimate: Callable[[bytes], int] | None
     ) -> tuple[list[Proposal], list[Proposal]]:
-        """Return the blocked proposals that wait only for transactions whose commits are `taken`, and the others.
+        """Split `blocked` into the proposals that wait only for commits in `taken`, and those that must keep waiting.
 
-        The former can follow these commits immediately. Waiting for the locks to be released would cost them a log
-        entry of their own, and the next lock owner would have to wait for that entry.
+        The first kind can go into the log right after these commits. If they waited until the locks are released, they
+        would need a log entry of their own, and the next lock owner would have to wait for that entry.
         """
         committing = {each.ticket for each in taken if each.ticket and each.read_footprint().is_commit}
         if not committing:
             return [], blocked
         following, waiting = list[Proposal](), list[Proposal]()
         for proposal in blocked:
-            # Chunks, large commands and slow commands have rules of their own in `take_batches`.
+            # Keep bulk chunks, large commands and slow commands waiting: `take_batches` has special rules for them.
             is_plain = proposal.read_footprint().bulk is None and not self._is_large(proposal.command)
             is_free = is_plain and all(hold.ticket in committing for hold in self._find_blockers(proposal))
             if is_free and not (estimate and estimate(proposal.command)):
@@ -328,7 +328,8 @@ class ProposalQueue:
         blockers = self.waits.find_blockers(proposal.read_footprint(), ticket) if has_rival else []
         if found is not None:
             # A command that is already waiting ignores locks that were granted after it arrived. The exception is a new
-            # lock of the same transaction that blocked it, which has been retried and has written the document again.
+            # lock of the transaction that blocked the command, if that transaction was retried and wrote the document
+            # again.
             return [hold for hold in blockers if hold.is_open and hold.ticket in [each.ticket for each in found]]
         if ticket and self.waits.leases:
             self.waits.on_holder_command(ticket, blockers)

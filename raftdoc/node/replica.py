@@ -35,8 +35,10 @@ SPECULATION_BYTES_MAX = 16 * 1024
 """The largest entry that is computed before it is committed. Computing a larger one would delay a lone write."""
 
 SMALL_ENTRIES_BYTES_MAX = 16 * 1024
-"""In-flight entries up to this total size count as small: about 40 commands. Beyond that, the fixed cost of an entry no
-longer matters, and bulks need several entries in flight to keep the disks and links busy.
+"""In-flight entries count as small up to this total size, which is about 40 commands.
+
+Beyond that size, the fixed cost of an entry no longer matters, and bulks need several entries in flight to keep the
+disks and links busy.
 """
 
 DISK_FULL_LAG_MESSAGE = "the disk of this node is full, so it lacks the newest writes: ask another node"

@@ -6,9 +6,9 @@ one is waiting. Waiting holds cannot deadlock, because all queues are ordered by
 writer never waits for another writer that is known to be waiting for it.
 
 A plain write takes no hold, because its command is already computed. The command stays in the proposal queue until the
-holds that it found on arrival have ended, or their owners' commits enter the log. It goes before all later holds. A
-hold does not block its owner's commands, which it recognizes by a string called the *ticket*. The ticket never enters
-the log.
+holds that existed when it arrived have ended, or their owners' commits enter the log. Later holds do not block the
+command. A hold does not block its owner's commands either, which carry the hold's *ticket*, a string that identifies
+the owner. The ticket never enters the log.
 
 A writer locks a whole collection if other writes keep invalidating its search. Such a hold does not wait for open
 transactions, which may last a minute. Their further writes and their commits wait for the hold, unless it has
@@ -48,7 +48,7 @@ SESSION_TICKET_PREFIX: Final = "/"
 HTTP clients cannot imitate it, because their tickets cannot contain this character.
 """
 WAITER_TICKET: Final = "?"
-"""The ticket (lock owner id) of a command that owns no lock, and is resent after it has waited for one."""
+"""The ticket (lock owner id) of a command that has no locks, and is being resent after waiting for a lock."""
 HELD_DETAIL: Final = "an open transaction or another writer holds the document"
 
 
@@ -73,7 +73,7 @@ class Footprint(NamedTuple):
     revisions: Sequence[tuple[str, bytes, int]] = ()
     """The collection, id key and revision of each document that a transaction requires to be unchanged."""
     is_commit: bool = False
-    """True for the commit of a transaction within one group, which is the last command of its writer."""
+    """True for the commit of a single-group transaction. Its writer sends no further commands."""
 
 
 def read_footprint(command: bytes) -> Footprint:
@@ -111,7 +111,7 @@ class Hold:
     """The documents to lock, without duplicates, keyed by the wait table of their Raft group."""
     on_grant: Callable[[], None]
     on_block: Callable[[Sequence[Hold], GroupId, Any], None]
-    """Called when a command starts to wait, on the oldest of the locks that block it.
+    """Called when a command starts to wait, if this is the oldest of the locks that block the command.
 
     The arguments are all the blocking locks, the group, and the command's `Proposal`.
     """
@@ -259,7 +259,7 @@ class WaitTable:
                 yield from self._find_front((collection, key), before)
             if key[0] and (collection, b"") in self.lines:
                 # An open transaction waits for a lock on the whole collection only if that lock is already granted.
-                # Overtaking a waiting collection lock cannot starve it, because it never waits for open transactions.
+                # Overtaking a waiting collection lock cannot starve that lock, which never waits for open transactions.
                 yield from self._find_front((collection, b""), () if hold.is_open else before)
 
     def _find_front(self, document: DocumentKey, before: Age) -> Iterator[Hold]:

@@ -18,8 +18,9 @@ class Follower:
     def __init__(self, state: RaftState) -> None:
         self._state = state
         self._read_term, self._read_index = NO_TERM, NO_INDEX
-        """The latest read index for which this log had no entry yet, and the term in which the leader sent it. When
-        that entry arrives, the commit index advances to it.
+        """The latest read index that was beyond the end of this log, and the term in which the leader sent it.
+
+        When the entry at that index arrives, the commit index advances to it.
         """
 
     def on_append(self, sender: NodeId, message: AppendEntries, now_ns: int) -> None:

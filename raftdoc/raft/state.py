@@ -20,7 +20,7 @@ from raftdoc.raft.snapshots import LogReset, SnapshotMeta
 APPLY_BYTES_MAX = 1 << 20
 """The most payload bytes that one Ready hands out to be applied. At most two such batches are outstanding."""
 APPENDED_BYTES_MAX = 128 * 1024
-"""While a batch of committed entries awaits apply, further entries up to this size count as part of the same batch.
+"""While a batch of committed entries waits to be applied, up to this many more bytes count as the same batch.
 
 Only two batches may be outstanding. Without this allowance, a follower that delays apply in order to collect entries
 would get only two small batches.

@@ -1,8 +1,8 @@
 """Adds the author (a user and a label) to write commands, but only for the Raft groups that record authors.
 
 A group records them if it keeps history, or retains the changes of migrations for an undo. A node learns this when the
-group rejects a command as UNATTRIBUTED. The node is not notified when the group stops, so it checks again after
-RECHECK_NS.
+group rejects a command as UNATTRIBUTED. The node is not notified when the group stops recording authors, so it checks
+again after RECHECK_NS.
 """
 
 from __future__ import annotations

@@ -23,8 +23,9 @@ from raftdoc.statemachine.commands.bindings import Places, Route, bind
 from raftdoc.statemachine.outcome import Outcome
 
 SHARED_IDS_MAX: Final = 16
-"""A request with more ids for one shard sends its own BIND command instead of joining a batch. Otherwise the chunks of
-a bulk write would wait for each other.
+"""A request with more ids than this for one shard sends its own BIND command instead of joining a batch.
+
+Otherwise the chunks of a bulk write would wait for each other.
 """
 
 Sender: TypeAlias = Callable[[GroupId, bytes, int, bool], Awaitable[Outcome]]

@@ -100,8 +100,8 @@ class IdBinder:
         while True:
             found |= await self._write_to_homes(places, self._bind)
             wrong = {key: old for key in places if (old := found[key]) and not self._is_settled(old, places[key])}
-            # A binding with a `target` belongs to a move between shards. Give the move one attempt's time, because
-            # `settle` would abort it if it has not locked its document yet.
+            # A binding with a `target` belongs to a move between shards. Give the move until the next attempt to
+            # finish, because `settle` would abort a move that has not locked its document yet.
             due = {key: old for key, old in wrong.items() if attempt or old.target is None or not is_patient}
             settled = await self.settle(due, places) if due else {}
             found |= settled
@@ -226,7 +226,7 @@ class IdBinder:
 
 
 class _Absence(NamedTuple):
-    """A shard's confirmation that it has no document with an id, and will reject the inserts of that id in flight."""
+    """A shard's confirmation that it has no document with an id, and will reject in-flight inserts of that id."""
 
     place: int
     time_ms: int

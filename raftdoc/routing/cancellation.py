@@ -25,7 +25,7 @@ class Cancellation:
     def __init__(self) -> None:
         self.is_requested = False
         self.callbacks: list[Callable[[], None]] = []
-        """One callback for each step that is running on another node, which passes the cancellation on."""
+        """One callback for each step that is running on another node. Each forwards the cancellation to its node."""
 
     def cancel(self) -> None:
         """Make the request stop before its next step."""

@@ -101,8 +101,9 @@ class UniqueKeyClaimer:
         """Created on first use."""
         self._granted: dict[GroupId, list[KeyHolding]] = {}
         self._found_free: dict[GroupId, list[KeyHolding]] = {}
-        """The keys found unused in unique indexes that contain the shard key. Nothing reserves these keys, so the
-        finding is valid for only one attempt.
+        """The keys that were found unused in unique indexes that contain the shard key.
+
+        Nothing reserves these keys, so this result is valid for only one attempt.
         """
         self._taken: dict[GroupId, dict[bytes, RemoteDuplicate]] = {}
         self._found_held: set[tuple[bytes, *tuple[ListedClaim, ...]]] = set()
@@ -170,7 +171,8 @@ class UniqueKeyClaimer:
         and call again.
 
         `moving` contains the keys of the documents that the transaction moves between shards. Their shards report that
-        these keys depend on a prepared transaction. That is this transaction, so the call must not wait for it.
+        these keys depend on a prepared transaction, but that is the caller's own transaction, so the call must not wait
+        for it.
 
         Raises:
             ClaimRetryNeeded: the reservations have expired, a shard lacks the index, or another write is taking a key.

@@ -84,7 +84,7 @@ class ClusterDirectory:
 
     def database_record(self, name: str) -> DatabaseRecord | None:
         """Return the record of an open database, as this node knows it."""
-        # A request calls this several times, so skip the type check of `catalog`.
+        # Read the catalog directly, without the type check in `self.catalog`: a request calls this several times.
         catalog: Any = self._node.replicas[CATALOG_GROUP].machine
         record: DatabaseRecord | None = catalog.databases.get(name)
         return record if record is not None and record.state == "open" else None

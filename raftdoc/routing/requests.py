@@ -334,7 +334,7 @@ class Request(FrozenRecord, frozen=True):
     on_behalf_of: str = ""
     """For a request that runs with the node's own rights, the name of the user for whom it runs."""
     is_per_document: bool = False
-    """True if the request's transactions serve a write that the caller did not ask to be atomic: see `Author`."""
+    """True if the request uses transactions internally, although the caller did not ask for atomicity: see `Author`."""
     is_held: bool = False
     """True if the request's changes are retained for undoing a migration. `check_may_hold` must have passed."""
 

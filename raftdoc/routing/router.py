@@ -1,6 +1,6 @@
 """Finds the leader of a group and sends it a command, with one deadline for all attempts.
 
-This is the retry loop for commands; `dispatcher` has the one for RPCs, and `retries` those for routing errors. It
+This module has the retry loop for commands. RPCs are retried in `dispatcher`, and routing errors in `retries`. The loop
 retries a command that certainly had no effect, for example because the group had no leader or a document was locked. It
 retries after an unknown outcome only if an idempotency key makes that safe.
 
@@ -90,7 +90,7 @@ READS_PER_ITERATION = 16
 PRECLAIM_BYTES_MAX = 128 * KIB
 """Unique keys are extracted in advance only from commands up to this size. For larger ones, apply reports them."""
 MOVE_DOUBLINGS_MAX = 3
-"""Each retry of a move between shards doubles its lock timeout, at most this often, so that a slow move can finish."""
+"""A retried move between shards doubles its lock timeout up to this many times, so that a slow move can finish."""
 TICKET_TTL_MS = 2 * TRANSACTION_MS
 """How long permits stay valid: as long as the largest transaction may take."""
 
@@ -315,8 +315,10 @@ class Router:
         return first.future
 
     def _can_bind_itself(self, group: GroupId, id_key: bytes) -> bool:
-        """Return whether the id hashes to `group`. That shard records where the id's document is stored, so it can
-        create the document without a separate BIND command.
+        """Return whether `group` is the id's home: the shard that the id hashes to.
+
+        The home records where the id's document is stored, so it can create the document without a separate BIND
+        command.
         """
         record = self._directory.owning_database(group)
         is_home = record is not None and bool(record.parts) and find_home(record.parts, id_key) == group
@@ -459,10 +461,11 @@ class Router:
         lack: Outcome | list[WantedUniqueKey],
         deadline_ns: int,
     ) -> list[Route]:
-        """Obtain what a shard needs before it accepts a command that it has rejected.
+        """Obtain the missing prerequisite for which a shard has rejected a command.
 
-        That is one of: reservations of unique keys, the command's author, a search for its idempotency key in the other
-        groups, or the records of which shard stores its ids. Only the last of these yields routes to attach.
+        The prerequisite is one of: reservations of unique keys, the command's author, a search for its idempotency key
+        in the other groups, or the records of which shard stores its ids. Only the last of these yields routes to
+        attach.
         """
         if isinstance(lack, list) or lack.code == UNCLAIMED:
             await _claim_unique_keys(claimer, group, lack)

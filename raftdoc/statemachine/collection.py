@@ -123,7 +123,7 @@ class Collection(Record):
         return any(map(attrgetter("claims"), self.indexes))
 
     def is_index_local(self, index: CollectionIndex) -> bool:
-        """Return whether an index is unique, and documents with equal keys are in one shard. See `claims.local`."""
+        """Return whether an index is unique, and equal keys are always in the same shard. See `claims.local`."""
         definition = index.definition
         return (
             self.bindings is not None

@@ -510,10 +510,10 @@ class DatabaseMachine:
         return count_bytes(state.collections.values()) if state.counted_bytes is None else state.counted_bytes
 
     def find_constraints(self, name: str, shard_key: str | None = None) -> IndexSummary | None:
-        """Return a collection's index summary, if only its `covered_fields` can get a document rejected.
+        """Return a collection's index summary, if only its `covered_fields` can cause a document to be rejected.
 
-        Return None if other fields could also affect whether the collection accepts a document. That includes its shard
-        key, unless the caller names it, and so vouches that it is unchanged.
+        Return None if other fields also affect whether the collection accepts a document. The shard key is such a
+        field, unless the caller passes it as `shard_key`, and thereby guarantees that the write does not change it.
         """
         collection = self._state.collections.get(name)
         if collection is None or collection.rules is not None or collection.is_view or collection.is_capped:

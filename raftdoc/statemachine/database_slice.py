@@ -76,8 +76,9 @@ RECREATED_META_NAME: Final = "begun_anew"
 DROPPED_CHANGES_PREFIX: Final = DROPPED_PREFIX + "changes/"
 DROPPED_ARCHIVE_PREFIX: Final = DROPPED_PREFIX + "archive/"
 VERSIONS_MARK: Final = "+"
-"""Ends the name of the META record that schedules a range of the change log for deletion, if the changes may have
-VERSION keys. Those keys index the changes by document, and must be deleted with them.
+"""The name suffix of a META record that schedules changes for deletion, if these changes may have VERSION keys.
+
+VERSION keys index the changes by document, and must be deleted together with the changes.
 """
 REPLACED_MARK: Final = ">"
 """Follows the name of dropped documents that feeds still need: see `changes.replacements`."""

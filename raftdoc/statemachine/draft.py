@@ -251,7 +251,7 @@ class Draft:
         return validate_checks(self._target, decoded) is None
 
     def respect_locks(self, prepared: Mapping[bytes, TransactionLocks]) -> None:
-        """Make `validate` also fail the checks that one of the `prepared` transactions would fail if it committed."""
+        """Make `validate` also fail any check that the writes of the `prepared` transactions would invalidate."""
         self._target.staged.prepared = prepared
 
     def has_changed(self, reads: Iterable[Sequence[Any]]) -> bool:

@@ -229,7 +229,7 @@ class StagedWrites(Record, eq=False):
     fetched: dict[bytes, bytes | None] = factory(dict)
     """Prefetched engine values for some of the `foreseen` keys. They cannot change before this slice is written."""
     reread: dict[bytes, bytes | None] = factory(dict)
-    """The engine's values for the keys of `get_repeatedly`."""
+    """Cache of the values that `get_repeatedly` has read from the engine."""
     index: Index = NONE_APPLIED
     time_ms: int = 0
     time_before_ms: int = 0
@@ -248,7 +248,7 @@ class StagedWrites(Record, eq=False):
     move: tuple[int, str, int] | None = None
     """If the write being logged moves a document between shards, the fields of its `MoveTag`."""
     needs_author: bool = False
-    """Whether the current entry's changes are logged with their authors, as history."""
+    """Whether commands must name their author, because the group keeps history or holds the changes of migrations."""
     is_atomic: bool = False
     """Whether the current command applies all of its writes or none."""
     author: Sequence[Any] = ()
@@ -482,7 +482,7 @@ def encode_progress(progress: MachineProgress) -> bytes:
             progress.answer_count,
             progress.answer_bytes,
         )
-    # Trailing groups of counters are omitted while they are zero. A group needs all groups before it.
+    # Omit trailing sets of counters that are all zero. If a set is stored, all sets before it must be stored too.
     has_sessions = progress.session_count or progress.held_bytes
     has_transactions = progress.prepared_count or progress.decision_count or progress.ended_count or has_sessions
     if progress.change_position or has_transactions:

@@ -151,7 +151,7 @@ class Engine(Protocol):
     """
 
     precomputed_key_count: int
-    """How many of the keys written since the engine was opened were index entries that came ready-made in the Raft log.
+    """The number of precomputed index entries from the Raft log that were written since the engine was opened.
 
     Callers update this count. Such keys are cheap to replay, so they count less towards the next flush.
     """

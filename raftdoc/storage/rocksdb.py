@@ -121,10 +121,10 @@ DELETE_BATCH_KEYS: Final = 1000
 BLOCK_BYTES: Final = 16 * KIB
 """A disk reads this about as fast as 4 KiB. A cold cache then fills with a quarter of the reads."""
 BLOCK_RESTART_KEYS: Final = 4
-"""A block stores one in this many keys in full, and a hash table leads a lookup to the nearest of those keys.
+"""RocksDB's restart interval: a block stores one in this many keys in full, and a hash table points to these keys.
 
-The lookup then steps over the documents in between, each with a miss in the CPU's cache. With RocksDB's default of 16
-and no hash table, fetching a cached document takes nearly half as long again.
+From the nearest such key, a lookup steps over the documents in between, each with a CPU cache miss. With RocksDB's
+default of 16 and no hash table, fetching a cached document takes nearly 50 % longer.
 """
 READAHEAD_BYTES: Final = 256 * KIB
 SHORT_READAHEAD_BYTES: Final = 64 * KIB
@@ -133,7 +133,7 @@ KEYS_BEFORE_READAHEAD: Final = 128
 """A snapshot's scans read ahead after this many keys. Most scans of an index for a page end before that."""
 READAHEAD_READ_KEYS_MIN: Final = 64
 KEYS_BEFORE_NATIVE_READ: Final = 32
-"""A long read of keys continues natively after this many. That takes 40 % less per key, but needs a new iterator."""
+"""After this many keys, a read switches to native iteration, which is 40 % faster per key but needs a new iterator."""
 MISSING_KEY_MESSAGE: Final = "key not found"
 """The message of the exception with which a `Snapshot` reports that a key has no value."""
 INDEX_BLOCK_BYTES: Final = 8 * KIB
@@ -318,9 +318,10 @@ class RocksSnapshot(Record, eq=False):
         return value
 
     def _is_current(self) -> bool:
-        """Return whether reads of the current state give this snapshot's values.
+        """Return whether the live database still equals this snapshot, so that a read may use the live database.
 
-        Safety: another thread may write at any time. So the caller checks again after its read has chosen a state.
+        Safety: another thread may write at any time. So the caller must check again after reading, or after creating
+        its iterator.
         """
         assert self._iterators, "the snapshot is closed"
         return self._pinned is None or self._db.latest_sequence_number() == self._sequence_number
@@ -491,7 +492,7 @@ class RocksSnapshot(Record, eq=False):
             yield key, iterator.value()
 
     def _step_or_seek(self, iterator: RdictIter, key: bytes, reverse: bool) -> bytes | None:
-        """Like `_seek`. A read often continues where the last one has ended, and a step costs a tenth of a seek."""
+        """Like `_seek`, but step if `key` directly follows the iterator's position. A step costs a tenth of a seek."""
         current: bytes | None = iterator.key()
         if current is None or key != (current if reverse else current + b"\0"):
             return self._seek(iterator, key, reverse)

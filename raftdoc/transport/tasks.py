@@ -1,4 +1,4 @@
-"""Starts tasks: for work that can run as long as the transport, and for a request that has begun without a task."""
+"""Starts tasks: for long-running work of the transport, and for a request that began without a task."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Coroutine
 
 
 async def ensure_task() -> None:
-    """Continue in a task, if the request has begun without one (`routing.fast_path`).
+    """If the request is running without a task (`routing.fast_path`), suspend once so that it gets one.
 
     `asyncio.timeout` and `asyncio.TaskGroup` need a current task.
     """

@@ -1,4 +1,4 @@
-"""The history of one document."""
+"""The route that returns the history of one document."""
 
 from __future__ import annotations
 

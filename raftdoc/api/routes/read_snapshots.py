@@ -47,8 +47,8 @@ async def read_and_compare(
 ) -> T:
     """Run a read, and set its `Raftdoc-Snapshot` header. Without a `token`, it is the first read of a transaction.
 
-    `checks_of` describes a result, which is None for a missing collection. It returns None if it cannot.
-    `can_read_snapshot` says whether `read` supports `Request.at`.
+    `checks_of` returns the checks that validate a result, or None if there are no such checks. It is called with None
+    if the collection is missing. `can_read_snapshot` says whether `read` supports `Request.at`.
     """
     name, snapshots = call.parameters[0], database.transaction_snapshots
     call.request = call.request._replace(is_validated=True)
@@ -56,8 +56,9 @@ async def read_and_compare(
     if token is None:
         known = await snapshots.take_from_local_shards(call.request, name) or None
         if known and can_read_snapshot:
-            # The snapshot was taken after the request arrived, so its result is linearizable. A read of the present
-            # would have to be compared with it, and that fails whenever a prepared transaction locks a match.
+            # Read in the snapshot. That is linearizable, because the snapshot was taken after the request arrived. A
+            # read of the current state would have to be validated against the snapshot, and the validation fails
+            # whenever a prepared transaction has locked a matching document.
             with suppress(Compacted):
                 return await _read_in_snapshot(call, known, read)
 

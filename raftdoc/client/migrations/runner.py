@@ -147,7 +147,7 @@ async def _delete_steps(database: AsyncDatabase, migration: str) -> None:
 
 
 async def _run_file(file: MigrationFile, id: str, database: AsyncDatabase, lease: Lease, report: Report) -> None:
-    """Run or resume a migration. `id` is the file's name at its first run, under which its progress is stored."""
+    """Run or resume a migration. Its progress is stored under `id`, the name that the file had at its first run."""
     report(f"{file.name}: running")
     plain = _with_plain_json(database)
     hold = await place_hold(plain)
@@ -159,8 +159,8 @@ async def _run_file(file: MigrationFile, id: str, database: AsyncDatabase, lease
     stored = await lease.commit(lambda transaction: transaction[RECORDS_COLLECTION].get(id))
     record, journal = _prepare_record(stored, file), Journal(lease, id)
     if not hold:
-        # The database will not retain this run's changes, so disable the undo. It could revert only the changes of an
-        # earlier, interrupted run.
+        # The database will not retain this run's changes, so disable the undo. An undo would otherwise revert only the
+        # changes of an earlier, interrupted run.
         record.pop("undo", None)
     elif stored is None:
         record["undo"] = hold | {"before": "{}"}

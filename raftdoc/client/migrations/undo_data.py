@@ -1,4 +1,4 @@
-"""What the record of a migration stores under `undo`, so that `raftdoc migrate --undo` can revert it.
+"""The `undo` field of a migration's record, which `raftdoc migrate --undo` needs to revert the migration.
 
 The database's change log retains the old versions of the documents that a migration changes. It does not store a
 collection's old options and indexes (its *definition*), so the record stores each definition that a migration changes.

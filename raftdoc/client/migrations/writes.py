@@ -52,7 +52,8 @@ class CollectionWrites:
             else:
                 is_found = orjson.dumps(id) in existing or await self._documents.exists(id)
                 if kind == "update" and not is_found and not is_upsert:
-                    # The line is not buffered, so the commit cannot reject an invalid update. A dry run does.
+                    # This update is not buffered, so the commit will never validate it. Send it as a dry run, which
+                    # raises if the update is invalid.
                     await self._write_if_matches(kind, fields | {"filter": {}})
         if not is_found and not is_upsert:
             return {"status": 404, "_id": id, "error": NO_DOCUMENT}

@@ -37,7 +37,7 @@ class DatabaseRenamer:
         status: StatusReporter,
         end_name: Callable[[Request, DatabaseRecord, str], Awaitable[None]],
     ) -> None:
-        """`end_name` marks the point in each group's change log at which a name of the database ends."""
+        """`end_name` marks in each group's change log that the changes so far were made under the given name."""
         self._node = services.node
         self._end_name = end_name
         self._directory = services.directory
@@ -70,15 +70,15 @@ class DatabaseRenamer:
         if is_served:
             with mark_errors_applied():
                 record = await self._wait_until_name_retired(name, to, deadline_ns)
-                # Safety: the old name has accepted writes since the first mark, so move the mark past them. If this is
-                # a late retry, the new name may belong to another database by now.
+                # Safety: writes were still accepted under the old name after the change log was first marked, so mark
+                # it again. First compare the group: on a late retry, another database may have the new name.
                 if record.group == outcome.data:
                     await self._hide_earlier_changes(request, record, name)
         await self._status.wait_for_propagation(outcome.entry_index, deadline_ns)
         return outcome, info
 
     async def _hide_earlier_changes(self, request: Request, record: DatabaseRecord, name: str) -> None:
-        """Restrict the changes so far to the readers of the old `name`, if the cluster has users."""
+        """If the cluster has users, hide the changes made so far from users who may not read the old `name`."""
         if request.caller is not None and self._node.level >= Feature.HISTORY:
             await self._end_name(request, record, name)
 

@@ -143,8 +143,8 @@ def merge_batches(
 
     def has_caught_up(shard: _GroupMergeState, index: Index) -> bool:
         # A drop on the primary shard, at `index`, waits until every shard has reported its earlier changes. If `shard`
-        # is itself waiting for another shard, ask that shard instead. If that shard has caught up, the wait of `shard`
-        # began after the drop, so making the drop wait for `shard` would deadlock.
+        # is itself waiting for `other`, check `other` instead. If `other` has caught up, then `shard` began to wait
+        # after the drop, and making the drop wait for `shard` would deadlock.
         other = find_awaited(shard)
         return shard.has_caught_up_to(index) if other is None else has_caught_up(other, index)
 

@@ -102,8 +102,8 @@ class StatementBuffer:
         except WriteConflict:
             if not (is_first_statement and transaction.failed_checks) or transaction.writes:
                 raise
-        # A write has overtaken the snapshot, but the client has seen nothing of it. So the transaction can begin again
-        # here, where it keeps the locks that it has just taken.
+        # A document has changed since the snapshot, but the client has not seen any data from that snapshot yet. So
+        # retry the statement on a new snapshot. The transaction keeps the locks that it has just taken.
         await renew_snapshot(self._database, transaction, self._request)
         return await self._compute_and_buffer(wanted)
 
@@ -134,10 +134,10 @@ class StatementBuffer:
         return first
 
     async def _drop_denied_statements(self, specs: Sequence[UpdateSpec], computed: list[BufferedStatement]) -> None:
-        """End `computed` before a statement that changes nothing, but names a document that the caller may not write.
+        """Truncate `computed` at the first no-op statement that names a document which the caller may not write.
 
         Raises:
-            AccessDenied: that is the first statement.
+            AccessDenied: the first statement is such a statement.
         """
         names = self._transaction.database, self._collection
         for position, (spec, statement) in enumerate(zip(specs, computed, strict=False)):
@@ -216,7 +216,7 @@ class StatementBuffer:
         return found
 
     def _create_read_request(self) -> Request:
-        """Return the request for one read. Without a snapshot, each read needs its own report of log indexes."""
+        """Return the request for one read. Without a snapshot, a subrequest records each read's own log indexes."""
         return self._request if self._transaction.snapshot else self._request.subrequest()
 
     async def _begin_statement(self) -> None:

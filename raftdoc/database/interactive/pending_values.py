@@ -55,8 +55,8 @@ async def check_pending_values(store: DocumentStore, request: Request, database:
         except RaftdocError as error:
             if (position := rejected_write_position(error)) is None:
                 raise
-            # We must report the earliest failure, and an earlier write may be a duplicate that is not found yet. So
-            # check again with only the writes before the failed one.
+            # We must report the earliest failure, and an earlier write may have a duplicate that we have not found yet.
+            # So check again with only the writes before the failed one.
             fields, first = fields._replace(writes=fields.writes[:position]), error
     if first is not None:
         raise first

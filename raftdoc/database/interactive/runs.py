@@ -115,7 +115,7 @@ async def take_snapshot(
 
 
 async def renew_snapshot(database: DocumentStore, transaction: InteractiveTransaction, request: Request) -> None:
-    """Replace a snapshot of which the client has seen nothing, and forget what was read from it.
+    """Take a new snapshot and discard the recorded reads. The client must not have seen data from the old snapshot.
 
     Raises:
         WriteConflict: the database has just been dropped or renamed.

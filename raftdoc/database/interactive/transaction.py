@@ -40,7 +40,7 @@ HELD_BYTES_MAX: Final = 256 * MIB
 UNIQUE_VALUE_OVERHEAD_BYTES: Final = 100
 """The memory charged for a unique value, besides its key."""
 STATEMENT_TIMES_MAX: Final = 64
-"""How many of its statements' `$$NOW` values a transaction remembers.
+"""The maximum number of `$$NOW` values that a transaction retains from its statements.
 
 If a document fails validation at the time of the commit, it is validated again with each of these times as `$$NOW`.
 """
@@ -107,7 +107,7 @@ class InteractiveTransaction:
     snapshot: TransactionSnapshot | None = None
     """The snapshot that all reads use. None for a serializable transaction, which reads the current state."""
     is_snapshot_unused: bool = False
-    """Whether the running command has taken the snapshot, and has not begun a write statement. It can be replaced."""
+    """Whether the snapshot may still be replaced: the running command took it, and has not begun a write statement."""
     has_lost_snapshot: bool = False
     """Whether a run has failed because of its snapshot. A rerun then takes one that any replica can serve."""
     read_phase: ReadPhase | None = field(default_factory=ReadPhase)

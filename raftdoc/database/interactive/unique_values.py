@@ -53,7 +53,7 @@ class UniqueIndexSet:
         return DuplicateKey(f"another document has this key of the unique index {name}", index=name, key=key)
 
     def compute_delta(self, before: bytes | None, after: bytes | None) -> UniqueValueDelta:
-        """Return the values that a write moves, given the JSON of its document before and after."""
+        """Return the unique values that a write adds and removes, given the document's JSON before and after it."""
         if not self._makers:
             return EMPTY_UNIQUE_DELTA
         decoded = decode_json(before or b"{}"), decode_json(after or b"{}")
@@ -66,9 +66,9 @@ class UniqueIndexSet:
         changed: Set[str] | None,
         budgets: tuple[IndexingBudget, IndexingBudget] | tuple[None, None] = (None, None),
     ) -> UniqueValueDelta:
-        """Like `compute_delta`. An empty version stands for no document.
+        """Like `compute_delta`, for decoded documents. An empty dict means that the document does not exist.
 
-        `changed` includes the indexed top-level fields that differ, if these are known.
+        `changed` must contain every indexed top-level field that differs, or be None if these fields are unknown.
         """
         before, after = decoded
         old: set[bytes] = set()
@@ -82,7 +82,7 @@ class UniqueIndexSet:
                 if after:
                     new.update(map(prefix.__add__, maker.build_entries(after, budgets[1]).entries))
             except NotIndexable:
-                # The write's trial run reports a new version that cannot be indexed. Such an old version is no error,
-                # because a build may not have reached the document yet.
+                # If the new version cannot be indexed, the write's trial run reports the error. If the old version
+                # cannot, that is not an error: an index build may not have reached the document yet.
                 return EMPTY_UNIQUE_DELTA
         return EMPTY_UNIQUE_DELTA if old == new else UniqueValueDelta(sorted(new - old), old - new)

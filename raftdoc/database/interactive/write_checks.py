@@ -49,7 +49,7 @@ UNTRIED_WRITES_MAX: Final = 64
 UNTRIED_BYTES_MAX: Final = 8 * LARGE_DOCUMENT_BYTES
 """Writes above this total size always get a trial run. An inline check would block the event loop for over 1 ms."""
 UNHELD_MAX: Final = 500
-"""From a command's second statement on, written documents are not locked until this many have accumulated."""
+"""From a command's second statement on, written documents are locked in batches of this many."""
 _TAKEN_OF: Final = attrgetter("taken")
 
 
@@ -140,9 +140,9 @@ class WriteChecks:
             if write.before is None and write.key not in self._written.documents:
                 new.setdefault(self._find_shard(write) if self._is_sharded else None, []).append(write.item.id)
         if new and are_free and self._is_sharded and self._database.shard_key_of(self._name, self._collection):
-            # `are_free` means that no shard is registered for these ids. A deleted document's id stays registered for
-            # longer than any snapshot lives, so no document with these ids was deleted since the snapshot. Still query
-            # the shards that have not been read yet, because that adds them to the snapshot now.
+            # `are_free` means that none of these ids is bound to a shard. A deleted document's binding outlives any
+            # snapshot, so the snapshot has none of these ids either. Still query the shards that have not been read
+            # yet, because that adds them to the snapshot now.
             new = {shard: ids for shard, ids in new.items() if shard not in dict(snapshot.at)}
         for shard, ids in new.items():
             with translate_snapshot_errors():
@@ -150,10 +150,10 @@ class WriteChecks:
                     raise self._taken_key_error()
 
     def _find_plain_changes(self) -> list[tuple[int, DecodedVersions, Set[str]]] | None:
-        """List the writes that change indexed fields, if all writes can only fail as duplicates. Otherwise return None.
+        """Return the writes that change indexed fields, or None if a write could fail other than by a duplicate key.
 
-        That holds for small documents, if no schema or grant applies, and all new index keys consist of scalars. Each
-        item has a write's position, its decoded versions, and the indexed fields that it changes.
+        A write can fail in no other way if its document is small, no schema or grant applies, and its new index keys
+        are all scalars. Each item has a write's position, its decoded versions, and the indexed fields that it changes.
         """
         writes, caller, written = self.writes, self._request.caller, self._written
         if len(writes) > UNTRIED_WRITES_MAX or (caller and caller.rights.has_filters):
@@ -165,7 +165,7 @@ class WriteChecks:
         # Nothing has read the shard of a new document, so a follower may not know the newest index.
         if shard is not None and not all(each.before for each in writes) and not replica.is_leader:
             return None
-        # The shard key counts as an index, because its value can also get a write rejected.
+        # Treat the shard key like an index, because its value can also cause a write to be rejected.
         indexes, names = summary.covered_fields or [], summary.all_covered_fields
         if shard_key is not None:
             indexes, names = [*indexes, frozenset([shard_key])], names | {shard_key}
@@ -290,7 +290,7 @@ class WriteChecks:
         return None
 
     async def _find_duplicate_in_other_shards(self, count: int) -> RejectedWrite | None:
-        """Return the first of the first `count` writes that duplicates a unique value in another shard."""
+        """Return the earliest write, among the first `count`, that duplicates a unique value in another shard."""
         written, spanning = self._written, self._list_spanning_indexes()
         moves = self.moves[:count]
         taken = [[each for each in move.taken if split_unique_value(each)[0] in spanning] for move in moves]

@@ -37,7 +37,7 @@ class OutTarget:
         """Whether the caller's grants could hide some of those documents."""
 
     async def get_info(self) -> CollectionInfo | None:
-        """Return the target, or None if it does not exist. Reject a view or a capped collection."""
+        """Return the target collection's info, or None if it is missing. Raise for a view or a capped collection."""
         with suppress_missing("collection"):
             request = self._progress.build_internal_request()
             info = await self._store.collection_info(request, self._output.database, self._output.collection)

@@ -35,7 +35,7 @@ OLD_DOCUMENTS: Final[RpcKind[OldPage]] = RpcKind("old_documents", passthrough, p
 """Returns a page of a collection's documents as they were at a past time: see `PastReads.read_page_here`."""
 
 NO_COLLECTION: Final = WantedCollection(0, ())
-"""Stands for a collection of which a group stores no documents.
+"""A placeholder for a collection that has no documents in a group.
 
 No documents are read for it, but the group's history is still searched for a drop or rename of the collection.
 """

@@ -101,7 +101,7 @@ class PinnedState:
         return True
 
     def is_plain_with(self, collections: Sequence[str]) -> bool:
-        """Return whether this is an available state of an unsharded database that still has these collections."""
+        """Return whether the state is readable, the database `is_plain`, and none of these collections was replaced."""
         machine, known = self._machine, self.source.collections
         if self._is_closed or self.is_lent or self._collection_undo or self.replica.machine is not machine:
             return False
@@ -134,7 +134,7 @@ class PinnedState:
         return lock if lock and lock.revision else None
 
     def is_only_place(self, collection: str, key: bytes) -> bool:
-        """Return whether this is the only group that can have a document with this id."""
+        """Return whether no other group can store a document with this id."""
         if self._role is None or (found := self.source.collections.get(collection)) is None:
             return self._role is None
         distribution = distribution_of(found.options)
@@ -165,7 +165,7 @@ class PinnedState:
 
 
 class StatePinner:
-    """Limits the states that the transactions of a node pin."""
+    """Limits the number and the size of the states that a node pins for transactions."""
 
     def __init__(self, node: Node) -> None:
         self.is_hosting = node.is_hosting

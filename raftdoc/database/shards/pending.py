@@ -54,7 +54,7 @@ class ShardedPendingWrites:
         """Divide the writes among the groups. `locators` has one function per collection. May run in a thread."""
         self._all = fields
         self.strayed = strayed
-        """The collections in which an uncommitted write may set a shard key to a value of another shard."""
+        """The collections in which an uncommitted write may give a document a shard key value of another shard."""
         self.collections: Sequence[str] = fields.collections
         numbers: dict[GroupId, list[int]] = {}
         self._groups: dict[tuple[str, bytes], GroupId] = {}

@@ -120,8 +120,8 @@ class _ShardedRead:
     @property
     def shards(self) -> CollectionShards:
         shards = to_query_shards(self.groups, self.distribution)
-        # If uncommitted writes may have changed a document's shard key, its value no longer tells the shard. Pretend
-        # that the shard key is `$`, which no filter can name, so that the query goes to every shard.
+        # If uncommitted writes may have changed a document's shard key, the value no longer identifies the document's
+        # shard. Pretend that the shard key is `$`, which no filter can name, so that the query goes to every shard.
         return replace(shards, shard_key="$") if self.pending and self.collection in self.pending.strayed else shards
 
     @property

@@ -1,4 +1,4 @@
-"""Limits the commit times and undo logs that the local shards retain for snapshots."""
+"""Trims the commit times and the undo logs that the local shards retain for snapshot reads."""
 
 from __future__ import annotations
 

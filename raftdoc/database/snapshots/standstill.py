@@ -28,13 +28,14 @@ Snapshot: TypeAlias = tuple[tuple[GroupId, Index], ...]
 """The last included entry of each group, primary shard first."""
 
 LOCAL_ATTEMPTS_MAX: Final = 5
-"""The first attempt lets the replicas catch up, and the second one finishes the transactions that this has revealed.
+"""How many times `try_take_locally` tries to find all local shards idle.
 
-Under steady cross-shard commits, about half of the attempts find another unfinished commit. Without a snapshot, a
-read-only transaction may have to run twice.
+The first attempt lets the replicas catch up, and the second waits for the cross-shard commits that the first found.
+Under steady cross-shard traffic, about half of the attempts find another unfinished commit. Several attempts pay off,
+because a read-only transaction without a snapshot may have to run twice.
 """
 LOCAL_BACKOFF_NS: Final = 100 * NS_PER_MS
-"""How long to stop trying to take a snapshot of idle local shards, after all attempts have found them busy.
+"""How long `try_take_locally` backs off after all of its attempts have found the shards busy.
 
 Each attempt may wait for a log entry, so trying again for every request would only add latency.
 """

@@ -225,7 +225,8 @@ def find_candidates(
     """
     keys: set[bytes] = set()
     filters = [plan.filter for plan in plans]
-    # If two filters cannot be merged into an `$in`, all of them cannot, and the others need no syntax trees.
+    # Try to merge the filters into one `$in`. Test the first and the last filter first: if these two cannot be merged,
+    # we avoid building the syntax trees of all the others.
     may_merge = not isinstance(build_disjunction([filters[0].root, filters[-1].root]), Or)
     if may_merge and not isinstance(union := build_disjunction([each.root for each in filters]), Or):
         filters = [Filter(union)]

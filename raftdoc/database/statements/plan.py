@@ -266,7 +266,7 @@ class DocumentEffect(FrozenRecord, frozen=True):
     after: bytes | None
     """The document after the statement, or None if it is deleted. It may equal `before`."""
     decoded: DecodedVersions | None = None
-    """Both versions, if an update of a single document has decoded them."""
+    """`before` and `after` in decoded form, if a single-document update has already decoded them."""
 
 
 class UpdatePlan:
@@ -428,7 +428,7 @@ class UpdatePlan:
         )
 
     def has_same_matches(self, changed: Set[str] | None) -> bool:
-        """Return whether changing the top-level fields in `changed` cannot affect the matches or their order."""
+        """Return whether the matches and their order stay the same if the top-level fields `changed` are modified."""
         if changed is None or self.only_id_key is not None:
             return changed is not None
         if (tested := self.filter.fields) is None or self.sorts_by_metadata or not changed.isdisjoint(tested):

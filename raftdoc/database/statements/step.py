@@ -16,7 +16,7 @@ from raftdoc.errors import TooLarge
 from raftdoc.statemachine.documents.update_steps import ReturnDocument
 
 ComputedStatement: TypeAlias = tuple[FilterUpdateResult, list[DocumentEffect]]
-"""The result of a statement, and its effects that actually change a document."""
+"""The result of a statement, and its effects on documents. Effects that change nothing are left out."""
 
 
 def compute_statement(

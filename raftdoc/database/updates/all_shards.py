@@ -65,14 +65,14 @@ from raftdoc.statemachine.transactions.decide import is_commit_decision
 from raftdoc.statemachine.transactions.handlers import RESUME_PREFIX
 
 IDS_MAX: Final = 1_000_000
-"""The maximum number of matches of a filter that cannot be read in id order, such as `$near`.
+"""The maximum number of matches if the filter's results cannot be read in id order, as with `$near`.
 
 All their ids must be in memory together. This many ids take about 200 MiB.
 """
 PAGE_IDS_MAX: Final = LIST_LIMIT_MAX
 WINDOW_IDS_MAX: Final = 2000
 WINDOW_BYTES_MAX: Final = 256 * KIB
-"""A search that has timed out continues over windows of ids. These limit a window, whose ids go into the filter."""
+"""After a timeout, a search continues in windows of ids, which are added to the filter. These limit a window's size."""
 SCALE_MIN: Final = 1 / 16
 SCALE_MAX: Final = 8
 """The bounds on a chunk's size, as a multiple of an unsharded chunk's size.
@@ -81,7 +81,7 @@ The size doubles after a chunk whose writes all succeed, so that each shard gets
 the size, because all later writes of its chunk have to be prepared again.
 """
 READ_BYTES_MAX: Final = MIB
-"""The most bytes of documents that one RPC returns from a shard."""
+"""The limit on the total size of the documents that one RPC returns from a shard."""
 ALL_IDS: Final[Mapping[str, JsonValue]] = {"projection": {"_id": 1}, "collation": {"locale": "simple"}}
 
 
@@ -135,7 +135,7 @@ class _Search(UpdateTargetSearch):
         self._is_slow = False
         self._placements = service.services.placements
         self.places: dict[bytes, int] = {}
-        """By id key, the hash that identifies the shard in which the search saw each match. It may have moved since."""
+        """Maps each match's id key to a hash that identifies the shard where the search saw it. It may have moved."""
         self.scale = 1.0
 
     async def next_batch(self, after: bytes | None, bounds: CommandLimits) -> Batch:
@@ -286,7 +286,7 @@ class _Search(UpdateTargetSearch):
     async def _query_after(
         self, read: ReadRequest[FindQuery], after: bytes, duration_ns: int, *, lists_matches: bool = True
     ) -> tuple[list[bytes], bytes | None]:
-        """Return the id keys of the page after `after` in an unsorted query, and the id key at which it ends."""
+        """Run an unsorted query for the page after the id key `after`. Return the page's id keys, and where it ends."""
         # Always pass a cursor, which forces id order: a single shard could otherwise use an index's order. b"\0" sorts
         # before every id key.
         read = read._replace(query=resume_query_after(read.query, CursorPosition("p", 0, b"", after or b"\0")))

@@ -359,7 +359,7 @@ class CrossShardUpdate:
             return None
 
     async def _compute(self, match: ShardedMatch) -> _Decision:
-        """Return the change of the document that a search has found, or the insert of an upsert."""
+        """Compute what to commit: the change to the document that the search found, or the insert of an upsert."""
         plan, found, run = self._plan, match.found, self._service.queries.run_in_thread_if_large
         before, revision = (None, None) if found is None else (found.body, found.revision)
         size = plan.estimated_growth_bytes + len(before or b"")
@@ -461,7 +461,7 @@ class CrossShardUpdate:
         return await self._record(error)
 
     async def _record(self, result: RaftdocError | bytes | None) -> Outcome:
-        """Record a result that writes nothing in the primary shard: an error, a match's encoded id, or no match."""
+        """Record in the primary shard a result without writes: an error, a match's encoded id, or None for no match."""
         request, database, collection = self._loop.request, self._database, self._collection
         if request.idempotency is None and not isinstance(result, RaftdocError):
             return Outcome(OK, data={"results": ()} if result is None else {"results": (), "answer": result})

@@ -1,4 +1,4 @@
-"""Decides which value of a shard key an update by filter is confined to, and which fields it may change. No I/O.
+"""Finds the shard key value that confines an update to one shard, and the fields that the update may change. No I/O.
 
 The value depends only on the request as its caller sent it, so all attempts go to one shard. Conditions from the
 caller's grants are ignored, because the grants can change between two attempts.

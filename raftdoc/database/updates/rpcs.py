@@ -50,7 +50,7 @@ SENT_SPEC_FIELDS: Final = (
 )
 """The fields of an `UpdateSpec` that are sent to other nodes.
 
-A node rejects a field that it does not know, so a new one may be sent only from a new cluster version on.
+A node rejects unknown fields, so sending a new field requires a new cluster version.
 """
 
 

@@ -38,7 +38,10 @@ from raftdoc.statemachine.outcome import Idempotency, Outcome
 IMPOSSIBLE_REVISION: Final = 1
 """A revision that no document has, so a step that expects it changes nothing."""
 TRANSACTION_WAITS_MAX: Final = 3
-"""How many transactions one attempt waits for. It then sends its command, which later transactions cannot overtake."""
+"""The most transactions that an attempt waits for before it sends its command.
+
+Once the command is queued, later transactions cannot overtake it.
+"""
 
 
 class UpdateTask:

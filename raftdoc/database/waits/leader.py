@@ -48,7 +48,7 @@ DOCUMENTS_MAX: Final = 131_072
 Their conflicts are then detected only at the commit.
 """
 WATCHED_BLOCKERS_MAX: Final = 8
-"""How many of the writers ahead of it a waiting writer watches, to detect whether the queue is moving."""
+"""To detect whether its queue is moving, a waiting writer watches this many of the writers ahead of it."""
 UNWATCHED_NS: Final = LEASE_NS // 5
 """A writer starts checking whether its queue is moving only after this time, because nearly all waits are shorter."""
 
@@ -112,7 +112,7 @@ class WaitTables:
         return bool(self._by_hold)
 
     def is_held_by_transaction(self, group: GroupId, document: DocumentKey) -> bool:
-        """Return whether a transaction has an advisory lock on a document. Only the group's leader can tell."""
+        """Return whether a transaction has an advisory lock on a document. Only the group's leader has the locks."""
         replica = self._node.replicas.get(group)
         line = replica and replica.proposals.waits.lines.get(document)
         return bool(line and line[0].is_granted and self._by_hold[line[0]].terms.is_transaction)
@@ -174,8 +174,8 @@ class WaitTables:
             if any(self._is_older_rival(each, hold) for each in hold.find_blockers()):
                 return False
         elif not terms.is_transaction:
-            # This writer is an update. The transactions that block it may have lost their clients, so make their locks
-            # expire before the update's deadline, just as they would if they blocked its command directly.
+            # This writer is an update, and the transactions that block it may have lost their clients. Make their locks
+            # expire before the update's deadline, as `_on_block` does for a blocked command.
             for holder in holders:
                 if holder.terms.is_transaction:
                     self._shorten_lease(holder, end_ns)
@@ -311,7 +311,7 @@ class WaitTables:
             self.release(holder.terms.name)
 
     def _on_block(self, blockers: Sequence[Hold], group: GroupId, proposal: Proposal) -> None:
-        """Handle a command that must wait for other writers' locks: make these expire sooner, and limit the wait."""
+        """Handle a command that is blocked by other writers' locks: shorten their leases, and limit its wait."""
         for holder in map(self._by_hold.__getitem__, blockers):
             holder.has_blocked_commands = True
             self._shorten_lease(holder, proposal.deadline_ns)
@@ -320,16 +320,16 @@ class WaitTables:
             # waits for might not be admitted.
             self._node.admission.finish(request.slot)
         if proposal.ticket:
-            # The sender may have locks of its own. To avoid a deadlock, those now let the blocking writers pass, so
-            # check again whether the queued commands of these writers can proceed.
+            # The sender may hold locks of its own. To avoid a deadlock, the writers that block the sender may now
+            # ignore these locks, so check again whether their queued commands can proceed.
             asyncio.get_running_loop().call_soon(self._recheck_commands, group)
         now_ns, error = self._now_ns(), self._choose_return_error(proposal)
         end_ns = now_ns + LEASE_NS
         is_new_forward = request is None and not proposal.ticket and self._node.level >= Feature.WAIT_TABLES
         if error and is_new_forward and any(hold.is_open for hold in blockers):
-            # Return the command to the node that forwarded it immediately. A long wait would delay the responses to all
-            # commands in the same message. That node resends the command in a message of its own, marked with a ticket
-            # so that it is not returned immediately again.
+            # Immediately return the command to the node that forwarded it, because a long wait would delay the
+            # responses to all commands in the same message. That node resends the command in a message of its own,
+            # marked with a ticket so that it is not returned immediately again.
             end_ns = now_ns
         if (last_ns := find_last_moment(now_ns, proposal.deadline_ns)) <= end_ns:
             end_ns, error = last_ns, DeadlineExceeded(f"the deadline passed while {HELD_DETAIL}")

@@ -64,8 +64,9 @@ class DocumentReservation:
     async def wait_for_transaction(self, group: GroupId, id_key: bytes) -> bool:
         """If a transaction has locked a document, wait for it to end, and return True. Raises like `Waits.wait`.
 
-        The caller must then repeat its search. A command would wait for as long, and would then probably fail, because
-        the transaction has changed the document. No lock remains, so the updates that have waited can commit together.
+        The caller must then repeat its search. A command sent right away would wait just as long, and would then
+        probably fail, because the transaction has changed the document. This method keeps no lock, so all updates that
+        have waited for the transaction can commit together.
         """
         if not self._waits.is_held_by_transaction(group, (self._collection, id_key)):
             return False

@@ -213,8 +213,9 @@ class TransactionTurns:
 
     async def take_for_driver(self, writer: Writer, request: Request, documents: Sequence[DocumentKey]) -> bool:
         """Wait, for a limited time, to lock `documents` for a driver's retried transaction. Return True on success."""
-        # Keep the keys with the result None, for which there is no document to test against the caller's row filter.
-        # Locking such a key gives the caller no new power, because its transaction could lock the key by writing it.
+        # Keep a key if `_may_delay_writes` returns None, which means that there is no document to test against the
+        # caller's row filter. That gives the caller no new power, because its transaction could lock the key by writing
+        # it.
         database = writer.database
         held = [each for each in documents if await self._may_delay_writes(request, database, *each) is not False]
         self.waits.free_slot(request)

@@ -31,7 +31,7 @@ from raftdoc.statemachine.catalog.records import DatabaseRecord
 
 TICKET_BYTES: Final = 12
 ADMITTING_MAX: Final = 3
-"""For this many attempts, an update that locks documents on several nodes lets open transactions bypass its locks.
+"""An update that locks documents on several nodes lets open transactions bypass its locks for this many attempts.
 
 That avoids a deadlock with a transaction for which the update is waiting on another node.
 """

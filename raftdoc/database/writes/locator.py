@@ -198,7 +198,7 @@ class DocumentLocator:
         return next((id for id in variants if shard_of(hash_of(id_key(id)), count) == shard), generated)
 
     async def get_record(self, request: Request, database: str) -> DatabaseRecord:
-        """Return the record of a sharded database, if the request may use its current shards."""
+        """Return the record of a sharded database. Raise if the request may not use the database's current shards."""
         record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
         self._directory.check_target(request, database, record.parts[0] if record.parts else record.group)
         if not record.parts:

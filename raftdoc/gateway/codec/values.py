@@ -73,7 +73,7 @@ _PASS_THROUGH_TYPES: Final = frozenset({str, int, bool, type(None)})
 """The types that have the same Python representation for BSON and JSON."""
 
 _SHORT_LIST_MAX: Final = 4
-"""Up to this length, checking whether all elements have one type saves nothing."""
+"""A list up to this length is converted element by element: checking for a uniform type would save nothing."""
 _PLAIN_DECIMAL: Final = re.compile(r"(-?)([0-9]{1,17})(?:\.([0-9]{1,17}))?")
 """A decimal whose digits all fit into decimal128."""
 

@@ -80,7 +80,7 @@ class FindBatchSource:
         is_single: bool,
         started: MaybeAwaitable[FindResult | None] = None,
     ) -> None:
-        """`names` is the pair of the database name and the collection name.
+        """`names` is (database name, collection name).
 
         `started` is the first page, if the caller has already begun to read it.
         """

@@ -1,4 +1,4 @@
-"""commitTransaction and abortTransaction, also on a node that does not have the transaction."""
+"""Handles commitTransaction and abortTransaction, even on a node that does not have the transaction."""
 
 from __future__ import annotations
 
@@ -229,9 +229,8 @@ class CommitCommands:
                 detail = f"the commit cannot check a filter of the transaction: {error.detail}"
                 raise InvalidQuery(detail, pointer="", mongo_code=error.mongo_code) from None
             if isinstance(error, SchemaViolation) and len(transaction.times_ms) == STATEMENT_TIMES_MAX:
-                # Don't report a retryable conflict. The transaction keeps the times of only its last
-                # STATEMENT_TIMES_MAX statements. The validator may have needed an earlier one, and then every retry
-                # would fail too.
+                # Don't report this as a retryable conflict. The transaction keeps only its last STATEMENT_TIMES_MAX
+                # `$$NOW` values. If the validator needed an earlier value, every retry would fail too.
                 raise
             # Every write was valid when it was buffered, so this is a conflict with another client.
             transaction.shared.change_logs.pop(transaction.database, None)

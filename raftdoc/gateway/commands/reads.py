@@ -107,7 +107,7 @@ INDEX_BOUND_OPTIONS: Final = frozenset({"min", "max"})
 OPTIONS_NEEDING_LOOKUP: Final = frozenset({"hint", "collation"}) | INDEX_BOUND_OPTIONS | TAILABLE_OPTIONS
 """The options that depend on the collection or on the cluster version, so that only the general path handles them."""
 BRIEF_STAGES: Final = INLINE_STAGE_OPERATORS | {"$vectorSearch"}
-"""Includes all stages that a brief pipeline can have."""
+"""A superset of the stages that a brief pipeline (`plans.inline_cost`) can have."""
 INLINE_SCALARS_MAX: Final = 1000
 """Converting this many strings or numbers to BSON takes less time than the hand-over to a thread."""
 COUNT_GROUP_STAGE: Final = {"_id": 1, "n": {"$sum": 1}}
@@ -115,7 +115,7 @@ COUNT_GROUP_STAGE: Final = {"_id": 1, "n": {"$sum": 1}}
 
 
 class _Find(Record):
-    """The parts of a find command that have been read before its path is chosen."""
+    """The parts of a find command that are parsed before choosing between the fast path and the general path."""
 
     collection: str
     filter: JsonValue
@@ -137,7 +137,7 @@ class _FindSize(FrozenRecord, frozen=True):
 
     @property
     def total(self) -> int:
-        """The most documents that the find returns, or 0 for no limit."""
+        """The maximum number of documents that the find returns, or 0 for no limit."""
         return self.first if self.is_single else self.limit
 
 
@@ -243,7 +243,7 @@ class ReadCommands:
     async def _find_in_transaction(
         self, reader: TransactionReader, command: MongoCommand, find: _Find, id: DocumentId
     ) -> Body:
-        """Run a find without options as a read by id. Its filter must be prepared, unless that has only the id."""
+        """Run a find without options as a read by id. `find.prepared` must be set, unless the filter has only `_id`."""
         collection, found = find.collection, None
         is_binary = find.prepared is None and not contains_string(id)
         if is_binary or not await reader.default_collation(command.request, collection):
@@ -447,7 +447,7 @@ class ReadCommands:
         body: dict[str, Any],
         parsed: ReadRequest[Q] | None = None,
     ) -> ReadRequest[Q]:
-        """Return the request for a body. Reuse `parsed`, unless an option has been added to its body."""
+        """Parse `body` as a read request. Reuse `parsed`, unless this method has to add an option to the body."""
         given = {name: value for name, value in body.items() if value is not None}
         if "collation" in command.body:
             given = command.with_collation(given)
@@ -517,7 +517,7 @@ class ReadCommands:
                 raise CommandRefused(f"{name} cannot be in a multi-document transaction.", NOT_SUPPORTED_IN_TRANSACTION)
         collection = _parse_aggregate_collection(command)
         transaction = self._transactions.get_for_running_command(command)
-        # The gateway runs none of the stages of a brief pipeline itself.
+        # Try the fast path. A brief pipeline has no stage that the gateway has to run itself.
         if collection and _can_start_inline(command, transaction) and BRIEF_STAGES.issuperset(chain(*pipeline)):
             return self._start_pipeline(command, transaction, collection, pipeline)
         return self._aggregate(command, collection, pipeline)
@@ -532,7 +532,8 @@ class ReadCommands:
         except InvalidQuery:
             if can_run_inline(pipeline, INLINE_STAGE_OPERATORS):
                 raise
-            # The general path may report it differently, for example as the filter of a count.
+            # Let the general path raise. It may report the error differently, for example as an error in a count's
+            # filter.
             return self._aggregate(command, collection, pipeline)
         read = PreparedRead.from_request(request, answers.make_aggregate_work, FIRST_PAGE_SIZE)
         started = self._start_query(command, transaction, collection, read)

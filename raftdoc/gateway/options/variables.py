@@ -26,7 +26,7 @@ from raftdoc.query.values.regex import PATTERN_TAG
 LET_READS_FIELD_ERROR_CODE: Final = 4890500
 """MongoDB's error code for a `let` variable that reads a field of a document."""
 _FILTER_FIELDS: Final = {"$vectorSearch": "filter", "$geoNear": "query"}
-"""The stages that have a filter in one field, and expressions in the others."""
+"""Maps a stage to its field that holds a filter. The stage's other fields hold expressions."""
 _NESTED_PIPELINE_FIELDS: Final = {"$lookup": "pipeline", "$unionWith": "pipeline", "$merge": "whenMatched"}
 """Maps each stage that contains a nested pipeline to the field that holds it."""
 _LOGICAL_OPERATORS: Final = frozenset({"$and", "$or", "$nor"})

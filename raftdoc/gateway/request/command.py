@@ -356,7 +356,7 @@ class MongoCommand:
 
 
 class _CommandPart(MongoCommand):
-    """A copy of a command that does part of the command's work. Its `request` reads and sets the original's."""
+    """A copy of a command that does part of the command's work. It shares the original's `request` attribute."""
 
     __slots__ = ("_whole",)
 

@@ -37,7 +37,7 @@ SessionPattern: TypeAlias = tuple[str | None, str | None]
 
 @dataclass(slots=True)
 class OpenTransaction(InteractiveTransaction):
-    """An interactive transaction, with the state that only the protocol needs."""
+    """An interactive transaction, plus the state that only the MongoDB protocol needs."""
 
     made: list[tuple[CommandHandler, Body]] = field(default_factory=list)
     """The deferred commands that create collections and indexes, with their handlers.
@@ -84,7 +84,7 @@ class TransactionRegistry:
         self._now_ns = now_ns
         self._known: dict[tuple[str, str], OpenTransaction] = {}
         self._counts = SharedBudget()
-        """Counts the transactions that this node knows, per user."""
+        """The number of transactions in `_known`, per user."""
         self._shared = SharedState(now_ns)
         self.started_count = 0
         self.committed_count = 0

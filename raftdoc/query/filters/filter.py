@@ -129,7 +129,7 @@ class BoundFilter(Record):
                 return loop.select(self._decode(bodies), self.matches, *operands), None
             candidates = [*compress(count(), map(contains, bodies, repeat(self._required_text)))]
             if 2 * len(candidates) > len(bodies):
-                # The search pays off only if it excludes about half of the documents.
+                # Stop searching for the text, which pays off only if it excludes about half of the documents.
                 self._required_text = b""
             documents = self._decode([*map(bodies.__getitem__, candidates)])
             return [*map(candidates.__getitem__, loop.select(documents, self.matches, *operands))], None

@@ -35,7 +35,7 @@ from raftdoc.query.filters.fields import iter_conjuncts
 
 CONDITIONS_MAX: Final = 6
 PATH_NAMES_MAX: Final = 4
-"""The most conditions in a generated loop, and the most field names in each path. They bound the compile time.
+"""Limits on the conditions in a generated loop, and on the field names in each path. They bound the compile time.
 
 Conditions that exceed these limits are evaluated by the slower, general matcher.
 """
@@ -129,9 +129,10 @@ def build_selector(root: FilterNode) -> Selector:
 
 
 def find_required_text(root: FilterNode) -> bytes:
-    """Return JSON that every matching document contains, or b"" if none is known.
+    """Return a substring of the JSON of every matching document, or b"" if none is known.
 
-    A string has only one canonical form. So if a field must equal a string, the document has that form somewhere.
+    A string has only one canonical JSON encoding. So if a field must equal a string, the document contains that
+    encoding.
     """
     equal = [node.value for node in iter_conjuncts(root) if type(node) is Compare and node.op == "$eq"]
     strings = [value for value in equal if type(value) is str]

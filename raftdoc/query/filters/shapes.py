@@ -50,7 +50,7 @@ BRIEF_VALUES_BYTES_MAX: Final = 1000
 _CONSTANT_OPERATORS: Final = frozenset({"$exists", "$type", "$size", "$mod"})
 """The operand of these is part of the shape."""
 _OPERATORS: Final = COMPARISONS | {"$in"}
-"""The most common operators. An object with one of them is recognized quickly as not being a value."""
+"""The most common operators. An object that has one of them is a condition, and needs no check for a type tag."""
 _EXPRESSION_OPERATORS: Final = COMPARISONS | (TAGS - {PATTERN_TAG}) | {
     "$and", "$or", "$not", "$in", "$literal", "$cond", "$ifNull", "$size", "$add", "$subtract", "$multiply", "$divide"
 }  # fmt: skip

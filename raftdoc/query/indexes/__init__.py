@@ -22,5 +22,5 @@ The state machine stores and maintains the entries, and `plans` reads them. Both
 Where to find the logic for:
 
 - which kind of index a specification describes, and whether it is valid: `kinds.parse_index_definition`
-- which entries a document has, and whether an index rejects it: `ordered.OrderedKeyMaker.entries`
+- which entries a document has, and whether an index rejects it: `ordered.OrderedKeyMaker.build_entries`
 """

@@ -39,7 +39,7 @@ LOSSLESS_KEY_TYPES: Final = frozenset({str, int, bool, type(None)})
 
 
 def ascending_field_key(value: Any) -> bytes:
-    """Return the key of the value of an ascending field; MISSING counts as null."""
+    """Return the index key of a value in an ascending field. MISSING counts as null."""
     if value is MISSING:
         return _NULL_KEY
     return EMPTY_ARRAY_KEY if value is EMPTY_ARRAY else ascending_key(value)

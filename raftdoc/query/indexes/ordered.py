@@ -164,7 +164,7 @@ class OrderedKeyMaker:
         return self._encode_compound_key(values), encode_exact_values(values)
 
     def _single_field_entries(self, document: dict[str, JsonValue], work: IndexingBudget) -> IndexEntries:
-        """Return the entries in an index of one field, whose path has an array."""
+        """Return a document's entries in a single-field index, given that the field's path leads to an array."""
         value: Any = document
         names_left = len(self._paths[0])
         for name in self._paths[0]:

@@ -73,7 +73,7 @@ _LIST: Final = ("$in",)
 _EQUALITY: Final = ("$eq",)
 _PATH_OF: Final = attrgetter("path")
 _FRAME_OF: Final = attrgetter("sort", "paths", "hint", "is_ordered", "is_distinct", "has_text_ids", "needs_origins")
-"""Returns the requirements that belong to the shape of a query, apart from its filter and its size."""
+"""Extracts the `PlanRequirements` that go into the plan cache's key unchanged: not the filter or the row count."""
 
 _Sources: TypeAlias = dict[int, tuple[int, int | None]]
 PlanChooser: TypeAlias = Callable[[PlanRequirements, Conjuncts, DocumentReader], tuple[list[Plan], bool]]
@@ -106,7 +106,7 @@ class QueryShape:
         self.leaves: list[Any] = []
         """The plain comparisons and lists that `describe` has found, also in the branches of an `$or`."""
         self.is_plain = True
-        """The comparisons and `$in` conditions on scalars, including those in the branches of an `$or`."""
+        """False if any condition had to be analyzed into conjuncts, so that `leaves` alone cannot give the ranges."""
         self.structure = self.describe()
 
     def describe(self) -> tuple[object, ...] | None:
@@ -222,7 +222,7 @@ class _FieldTemplate(FrozenRecord, frozen=True):
 
 class _PlanTemplate(FrozenRecord, frozen=True):
     plan: Plan
-    """The plan without the parts that depend on values. It keeps its ranges only if no field is bounded."""
+    """The plan without the parts that depend on filter values. Its ranges are kept only if no field is bounded."""
     equalities: tuple[tuple[int, bool], ...]
     """For each leading field that a plain equality fixes, the position of that leaf, and whether the field descends."""
     fields: tuple[_FieldTemplate, ...]
@@ -298,9 +298,9 @@ class PlanReuse(Record):
 
     cache: PlanCache
     allows_trials: bool
-    """Trials are only for requests that run in `replan_if_misjudged`."""
+    """Whether a cached plan may be tried and then abandoned. The request must run in `replan_if_misjudged`."""
     only_looks: bool = False
-    """Whether the request always plans, and uses the cache only to set `is_prepared`."""
+    """If True, always run the planner, and consult the cache only to set `is_prepared`."""
     is_prepared: bool = False
     """Whether the cache had the plan for the request's own collection."""
     _trial: _CacheEntry | None = None
@@ -513,8 +513,8 @@ def _build_field_template(
 def _is_array_guard(node: FilterNode) -> bool:
     """Return whether a node tests that a field is not an array. Each comparison of a `$expr` comes with such a test.
 
-    It narrows no index range. Safety: recognize it by its node type, not by the fact that it allows all keys. A
-    condition such as `$not: {$gt: true}` allows all keys too, but narrows the range with another operand.
+    The test narrows no index range. Safety: recognize it by its node type, not by the fact that it allows all keys. A
+    condition such as `$not: {$gt: true}` allows all keys too, but with a different operand it would narrow the range.
     """
     return type(node) is Not and type(node.child) is TypeIs and node.child.is_array_test
 

@@ -36,7 +36,7 @@ class EntryScan(Record):
     _wanted: int | None = None
     """The number of further entries that the caller probably needs, or None if it needs all."""
     _size: int = 0
-    """The size of the next chunk after the wanted entries, or 0 before the first such chunk."""
+    """The size of the next chunk once the `_wanted` entries have been read. 0 before the first such chunk."""
     _test: KeyFilterEvaluator | None = None
     _edge: bytes | None = None
     last_key: bytes = b""
@@ -105,7 +105,7 @@ class EntryScan(Record):
         return size, ranges[max(0, left - size) : left][::-1] if reverse else ranges[-left : len(ranges) - left + size]
 
     def _slow_down(self) -> None:
-        """Continue in a thread and in short chunks after a long key, because its neighbours are probably long too."""
+        """After a long key, continue in a thread and in small chunks, because the next keys are probably long too."""
         self._counters.budget.on_loop = False
         self._size, self._wanted = 2, None if self._wanted is None else 0
 

@@ -87,7 +87,7 @@ class RowSkipper(Record):
     """The last skipped row that was fetched. It may have metadata that the stored document lacks."""
 
     def skip_entries(self, chunks: Iterator[list[Any]]) -> Iterator[list[Any]]:
-        """Yield the entries, or the id keys, that are not skipped."""
+        """Yield the chunks of entries or id keys, without the leading items that have to be skipped."""
         for chunk in chunks:
             if count := min(self.left, len(chunk)):
                 self.skip_through(chunk[count - 1], count)
@@ -98,7 +98,7 @@ class RowSkipper(Record):
         self.left, self.last_id_key = self.left - count, last if isinstance(last, bytes) else last.id_key
 
     def skip_batches(self, batches: Iterator[Batch]) -> Iterator[Batch]:
-        """Yield the id keys and the documents that are not skipped."""
+        """Yield the batches of id keys and documents, without the leading items that have to be skipped."""
         for keys, bodies in batches:
             if count := min(self.left, len(keys)):
                 self.skip_through(keys[count - 1], count)
@@ -150,8 +150,8 @@ def run_plan(
     if sink is not None and after is None and _needs_only_id_keys(plan):
         counters.begin_plan(plan)
         if row_count is not None and sink.capacity + (skip.left if skip else 0) < row_count:
-            # The sink takes fewer rows than the caller needs, so the caller builds a cursor from the last row. Read one
-            # extra entry, to learn whether another page follows.
+            # The sink's capacity is below `row_count`, which means that the caller builds a cursor from the last row.
+            # Read one extra entry, to learn whether another page follows.
             row_count += 1
         id_keys = EntryScan(plan, reader, counters, row_count).iter_id_keys()
         return fetch_matching_rows(id_keys, plan, reader, predicate, counters, skip, sink, id_key_of=None)
@@ -317,8 +317,9 @@ def _match_each(
     predicate: BoundFilter | None,
     counters: QueryCounters,
 ) -> Rows:
-    """Test a batch's documents one by one. This is the slow path, for large or unfetched documents and for filters that
-    may be slow or raise.
+    """Test a batch's documents one by one.
+
+    This is the slow path, for large or unfetched documents and for filters that may be slow or raise.
     """
     budget, byte_count, row_count = counters.budget, 0, 0
     for item, stored in zip(items, bodies, strict=True):

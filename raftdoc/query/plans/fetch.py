@@ -14,10 +14,9 @@ from raftdoc.query.reader import DocumentReader
 
 T = TypeVar("T")
 Batch: TypeAlias = tuple[Sequence[Any], list[Any]]
-"""A list of items (id keys or index entries), and a parallel list of their documents. The consumer pauses after each
-batch.
+"""A list of items (id keys or index entries), and a parallel list of their documents.
 
-Reading a batch takes a fraction of a millisecond. A batch may be empty.
+The consumer pauses after each batch. Reading a batch takes a fraction of a millisecond. A batch may be empty.
 """
 
 EMPTY_BATCH: Final[Batch] = (), []

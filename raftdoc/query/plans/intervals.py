@@ -47,7 +47,7 @@ def key_range(edges: tuple[tuple[bytes, bool], tuple[bytes, bool]], is_descendin
     """Return the (start, stop) of the keys between the edges of an interval, for a field with this direction."""
     (low, is_behind_low), (high, is_behind_high) = edges
     if is_descending:
-        # A descending field has inverted keys, so the edges swap, and each is reached from its other side.
+        # A descending field has inverted keys. So swap the edges, and also whether each is before or after its key.
         low, high = high.translate(BYTE_INVERSION_TABLE), low.translate(BYTE_INVERSION_TABLE)
         is_behind_low, is_behind_high = not is_behind_high, not is_behind_low
     return prefix_successor(low) if is_behind_low else low, prefix_successor(high) if is_behind_high else high

@@ -21,9 +21,10 @@ _FIXED_LENGTHS: Final = {EMPTY_ARRAY_KEY[0]: 1} | {
 
 
 def _build_key_pattern(zero: int) -> bytes:
-    """Return the pattern of a key that has a fixed length, or is a string or a double. These two end with a zero byte.
+    """Return a regular expression for the key of a fixed-length type, a string or a double.
 
-    `zero` is that byte: 0xFF in a descending key, whose bits are all inverted.
+    The keys of strings and doubles end with the byte `zero`. It is 0xFF in a descending key, whose bits are all
+    inverted.
     """
     fixed = [rb"\x%02x.{,%d}" % (tag ^ zero, length - 1) for tag, length in _FIXED_LENGTHS.items()]
     string = rb"\x%02x[^\x%02x]*+\x%02x" % (KEY_STRING ^ zero, zero, zero)

@@ -67,7 +67,7 @@ class KeyFilterEvaluator:
 
     @cached_property
     def _paths(self) -> list[tuple[int, Path]]:
-        """The position and the path of each field that a partial document has."""
+        """The position and the path of each index field that goes into the partial document built from an entry."""
         plain = [field.path for field in self._fields if not field.is_multikey]
         return [
             (position, field.path)

@@ -11,11 +11,11 @@ from raftdoc.primitives.records import Record, factory
 from raftdoc.query.plans.execute import ROWS_PER_PAUSE, Document, Rows
 
 PAUSE: Final = (None,)
-"""A batch that consists of one pause."""
+"""A batch that has no documents, only a pause point."""
 
 
 class DocumentBuffer(Record):
-    """A `DocumentSink` that holds stored documents until the plan yields its next row or pause."""
+    """A `DocumentSink` that buffers stored documents until the plan yields its next row or pause point."""
 
     _bodies: list[bytes] = factory(list)
     capacity: int = INTEGER_MAX
@@ -31,9 +31,9 @@ class DocumentBuffer(Record):
         return True
 
     def decode_batches(self, rows: Rows, names: Set[str] | None = None) -> Iterator[Sequence[Document | None]]:
-        """Yield the documents of the sink and of `rows` in the plan's order, up to `capacity`, and PAUSE for pauses.
+        """Yield up to `capacity` documents from the buffer and `rows`, in batches and in the plan's order.
 
-        If `names` is given, the caller may read only these top-level fields.
+        Yield PAUSE at pause points. If `names` is given, the caller may read only these top-level fields.
         """
         for row in rows:
             if self._bodies:
@@ -50,7 +50,7 @@ class DocumentBuffer(Record):
 
     def _decode_bodies(self, names: Set[str] | None) -> Iterator[Sequence[Document | None]]:
         bodies, self._bodies = self._bodies, []
-        # Building a decoder for the fields pays off only for a long result.
+        # Decode only the named fields if there are enough documents to pay for building a special decoder.
         decode = choose_fields_decoder(names if len(bodies) >= ROWS_PER_PAUSE else None)
         for start in range(0, len(bodies), ROWS_PER_PAUSE):
             if start:

@@ -43,8 +43,10 @@ from raftdoc.query.stages.stage import Document, DocumentStream, JoinEquality, J
 SCAN_THRESHOLD_DIVISOR: Final = 16
 """A run counts as a scan if it examines at least 1/SCAN_THRESHOLD_DIVISOR of the collection."""
 UNIQUE_LOOKUP_COST: Final = 1
-"""The fixed cost of a join's lookup by a unique field, in documents. It is not 0, so that such lookups are batched:
-each value has at most one match, and a batch reads no more than separate lookups would.
+"""The fixed cost of a join's lookup by a unique field, measured in documents.
+
+It is above 0 so that such lookups are batched. Each value has at most one match, so a batch reads no more than separate
+lookups would.
 """
 READS_PER_PAUSE: Final = 12
 """The number of index seeks between two pauses. A seek and its few entries take about 50 microseconds."""

@@ -162,9 +162,10 @@ def _can_resume_from(after: CursorPosition, plan: Plan, *, is_sorted: bool) -> b
 def execute_find(
     query: FindQuery, reader: DocumentReader, context: EvaluationContext, plans: PlanChoice | None = None
 ) -> Generator[FindResult | None, None, None]:
-    """Yield None as pauses, and finally the page. A caller that has chosen `plans` has applied the row filter too.
+    """Yield None at pause points, and finally the page.
 
-    Raises the errors of `choose_find_plans`, the filter and the projection.
+    A caller that passes `plans` must already have applied the row filter. Raises the errors of `choose_find_plans`, the
+    filter and the projection.
     """
     end = _tail_position(query, reader) if query.is_tailing else None
     if plans is None:
@@ -203,7 +204,7 @@ class PageBuilder:
         self.is_closed = False
         self.documents: list[bytes] = []
         self._projected_count = self._projected_bytes = 0
-        """The count and size of the leading `documents` that have been projected. The rest await the projection."""
+        """The number and size of the leading `documents` that are already projected. The others are projected later."""
         self.byte_count = 0
         """The size of `documents`. A pending projection can only reduce it, and none is pending in a full page."""
 

@@ -49,7 +49,7 @@ MATCH_STAGES_MAX: Final = 4
 """More filters with a shape could exceed the size limits together."""
 LITERALS_MAX: Final = 8
 LITERAL_BYTES_MAX: Final = 100
-"""The most literals of one `let` that are left out of a pipeline's cache key, and the largest size of each.
+"""Limits on the number and the size of a `let`'s literals that are left out of a pipeline's cache key.
 
 Other literals stay in the key, so that the limit on the key's size applies to them.
 """
@@ -67,7 +67,7 @@ class PreparedPipeline(FrozenRecord, frozen=True):
     is_brief: bool = False
     """Whether it is known to be brief: see `plans.inline_cost`."""
     head: PipelineHead | None = None
-    """The rewritten pipeline, if it is known. It then reads its collection with an ordinary query."""
+    """The optimized pipeline, if already known. If set, the pipeline reads its collection with an ordinary query."""
     joined: tuple[str, ...] = ()
     """The other collections that it reads, if it is brief."""
 
@@ -107,8 +107,8 @@ def prepare_pipeline(specs: Value, collation: Collation | None, collation_spec: 
                 position = constants.pop()[0]
                 frame[position] = specs[position]
         if (slot := find_frame_slot(frame, collation_spec, [*filters])) is not None:
-            # Requests often repeat their constants, so cache the pipeline with the latest ones filled in. Compare them
-            # by repr, because 1 == 1.0 == True.
+            # Requests often repeat their constants, so cache the pipeline with the latest constants filled in. Compare
+            # the constants by repr, because 1 == 1.0 == True.
             bound, template = slot.entry = slot.entry or ("[]", _parse_frame(frame, collation, [*filters]))
             if (text := repr(constants)) != bound and template is not _UNUSABLE_FRAME:
                 template = _add_head(_bind_constants(template, constants, collation), [*filters])
@@ -184,8 +184,8 @@ def _parse_frame(specs: list[Value], collation: Collation | None, positions: lis
 def _add_head(template: PreparedPipeline, positions: list[int]) -> PreparedPipeline:
     """Return the template with `head` set to its optimized stages, split into the leading query and the rest.
 
-    `head` omits the `$match` stages at `positions`, which each request supplies. It is None unless the optimizer moves
-    those stages to the front.
+    `head` omits the `$match` stages at `positions`, which each request supplies. `head` is None unless the optimizer
+    moves those stages to the front.
     """
     pipeline = template.pipeline
     stages = optimize_stages(pipeline.stages)

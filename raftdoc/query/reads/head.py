@@ -246,7 +246,7 @@ class PipelineHeadRun:
         return None if is_by_insertion else parse_group_ends(self._next, self._head.sort)
 
     def output(self, buffer: DocumentBuffer | None = None) -> tuple[Rows, Pipeline]:
-        """Return rows, and the stages that make the result of the whole pipeline from them.
+        """Return the rows, and the remaining stages that turn these rows into the pipeline's result.
 
         If there are such stages, or the run is for a join, documents may go to `buffer` instead of becoming rows. So
         the caller must read the rows through that buffer.
@@ -286,7 +286,7 @@ class PipelineHeadRun:
             return self._emit_count_row(*head.needs.counting), Pipeline(head.rest.stages[1:])
         if isinstance(stage, plain.Sample) and (sample := self.sample(stage.size)) is not None:
             return sample, Pipeline(head.rest.stages[1:])
-        # A buffer would count documents as examined that a later `$limit` never reads.
+        # Don't buffer if a later `$limit` may stop early: documents that it never reads would count as examined.
         if buffer is not None and not head.needs.may_stop_early and (stage is not None or self.wanted.is_join):
             buffer.capacity = head.limit or INTEGER_MAX
             return self.rows(RowSkipper(head.skip), buffer), head.rest
@@ -329,7 +329,7 @@ class PipelineHeadRun:
 
 
 def decode_rows(rows: Rows, pipeline: Pipeline, buffer: DocumentBuffer) -> DocumentStream:
-    """Return the documents of rows and of their buffer as the input of a pipeline, and the pauses."""
+    """Decode the rows and the buffered documents into the input stream of a pipeline, including the pause points."""
     return chain.from_iterable(buffer.decode_batches(rows, find_input_fields(pipeline.stages)))
 
 

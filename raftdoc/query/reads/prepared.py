@@ -70,7 +70,7 @@ class PreparedRead(Record, Generic[ResultT]):
     def from_request(
         cls, request: ReadRequest[Query], work: Callable[[Query], ReadWork[ResultT]], paging: Paging | None = None
     ) -> PreparedRead[ResultT]:
-        """Return the work of a request with its description. Its query may be for a later page than the body.
+        """Bundle a request's work with its description. `request.query` may be for a later page than the body.
 
         With `paging`, the result of a find or a pipeline is retained, and read in pages.
         """

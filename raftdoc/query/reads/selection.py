@@ -33,7 +33,7 @@ STRING_OR_OBJECT_ID_RANGE: Final = encode_key(""), encode_key([])
 
 
 class Selection(Record, kw_only=True):
-    """The documents that a request selects, and the limits for answering it.
+    """The filter and options by which a request selects documents, and the limits on its work.
 
     Like the other parts of a parsed request, it is never modified.
     """
@@ -158,7 +158,8 @@ class PlanExecution(Record):
         else:
             predicate = filter.bind_stored(context, plan.residual) if plan.needs_predicate else None
             columns = None if plan.is_bounded else self._find_columnar_fallback()
-            # The fallback decides by counting the yielded rows, so it allows no sink, which would take rows unseen.
+            # Pass no sink if there is a columnar fallback. The fallback counts the yielded rows to decide when to
+            # switch, and would miss the documents that go to the sink.
             rows = run_plan(
                 plan, reader, predicate, counters, after, row_count, skip, sink if columns is None else None
             )
@@ -177,7 +178,7 @@ class PlanExecution(Record):
 def _find_plans_to_race(plans: PlanChoice, query: Selection) -> tuple[Plan, Plan] | None:
     """Return an id-order scan and an index plan to race, if either might find the first rows sooner."""
     if query.documents_max is not None:
-        # That budget is only meaningful if an index restricts the documents.
+        # Don't race an id-order scan: `documents_max` is only meaningful if an index restricts the documents.
         return None
     known = (plans.chosen, *plans.rejected)
     scan = next((plan for plan in known if plan.is_primary_scan and plan.order is not None), None)

@@ -29,7 +29,8 @@ def target_shards(filter: Filter, shards: CollectionShards) -> list[int]:
 def find_fixed_place(filter: Filter, shard_key: str) -> int | None:
     """Fast path of `target_shards` for a filter that equates the shard key with a string, an integer or an ObjectId.
 
-    Return the place of that value, or None for any other filter. The filter's syntax tree is not built.
+    Return the hash that selects that value's shard (its *place*), or None for any other filter. The filter's syntax
+    tree is not built.
     """
     spec = filter.spec if type(filter) is ShapedFilter else None
     # An `$and` could have an earlier condition on the shard key, which `target_shards` would choose.

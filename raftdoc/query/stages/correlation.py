@@ -1,4 +1,4 @@
-"""Finds the equality by which the pipeline of a `$lookup` selects its documents, and the pipeline without it.
+"""Splits the pipeline of a `$lookup` into the equality by which it selects documents, and the rest.
 
     {"$match": {"$expr": {"$and": [{"$eq": ["$user", "$$id"]}, {"$gt": ["$at", 5]}]}}}
 

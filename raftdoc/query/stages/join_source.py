@@ -57,8 +57,9 @@ TABLE_BYTES_MAX: Final = 32 * MIB
 EVENT_LOOP_VALUES_MAX: Final = 256
 """Planning a lookup of more values takes too long for the event loop."""
 JOINED_PER_PAUSE: Final = 16
-"""How many input documents are joined between two yields to the event loop. It is low because each of these documents
-can have many matches.
+"""The number of input documents to join between two yields to the event loop.
+
+It is low because each input document can have many matches.
 """
 RUN_COST_DOCUMENTS: Final = 4
 """Without a hash table, joining a document is slower, so it counts as this many towards JOINED_PER_PAUSE."""
@@ -133,7 +134,7 @@ def get_finder(collection: str | None, context: EvaluationContext) -> JoinFinder
 def join_documents(
     join: JoinSpec, documents: Iterable[Document | None], context: EvaluationContext
 ) -> Iterator[JoinedDocuments | None]:
-    """Yield the documents with their joined documents, and None as pauses."""
+    """Yield batches of input documents, each document with its matches. Yield None at pause points."""
     # `$documents` may produce different documents each time, so they cannot be cached in a table.
     is_made = join.own is not None and join.own.has_source_stage and not join.own.has_constant_source
     if join.fields is not None and not (is_made and (join.let or join.draws)):
@@ -154,7 +155,7 @@ def _can_seek(values: Sequence[Value]) -> bool:
 
 
 def _is_exact_match(table: JoinHashTable, listed: Sequence[Sequence[Value]]) -> bool:
-    """Return whether the table's matches for each of these lists of values satisfy the `$expr` equality.
+    """Return whether the hash table's matches for `listed` need no further test against the `$expr` equality.
 
     The table treats null as missing and matches array elements, but the equality does neither.
     """
@@ -279,8 +280,8 @@ class _EqualityJoin:
         """Choose the join strategy. The other collection is not accessed before the first document."""
         join = self._join
         if self._context.budget.joined_reads is not None:
-            # Record an empty read first, or opening the collection would put all of it in the request's read set. Each
-            # batch adds the values that it looks up.
+            # Record an empty read first. Otherwise, opening the collection would add the whole collection to the
+            # request's read set. Each batch then adds the values that it looks up.
             record_join_read(join.collection, (), self._context, JoinEquality(self._path, (), join.collation))
         self._finder = None if join.own is not None else get_finder(join.collection, self._context)
         if self._finder is not None:
@@ -302,7 +303,7 @@ class _EqualityJoin:
             self._may_seek = False
             self._seek = self._finder.prepare_seek(pipeline, self._inner, self._path, values[0])
             if self._seek is not None:
-                # Seeks are expensive, so start with few: a later `$limit` may not need more.
+                # Seeks are expensive, so start with a small batch: a later `$limit` may not need more.
                 self._size, self._size_max = JOINED_PER_PAUSE, EVENT_LOOP_VALUES_MAX
 
     def _flush_batch(self) -> Iterator[JoinedDocuments | None]:
@@ -423,12 +424,12 @@ class _EqualityJoin:
             meter.set_soft_limit(TABLE_BYTES_MAX)
         documents = scan_collection(context, join.collection) if join.own is None else join.own.run((), context)
         if (yield from table.fill(documents, meter)):
-            # Large input batches only save lookups, and no more lookups are needed. Use small batches, which read less
-            # input in vain before a `$limit`.
+            # With the whole collection in the table, there are no lookups for large input batches to save. So use small
+            # batches, which waste less input if a later `$limit` stops early.
             self._whole, self._size_max = table, DOCUMENTS_PER_PAUSE
 
     def _count_lookup_documents(self) -> int:
-        """Return how many of the batch's first documents to join with the next lookup in the other collection."""
+        """Return how many documents, from the front of the batch, the next lookup in the other collection covers."""
         assert self._finder is not None, self._join.pointer
         if self._seek is not None:
             return len([*takewhile(_can_seek, self._values[: self._size])]) or 1

@@ -140,7 +140,7 @@ class JoinHashTable:
             get_list(key, []).append(position)
 
     def clear(self) -> Iterator[None]:
-        """Free all but a few of the documents and keys, pausing between steps."""
+        """Free all but the last few documents and keys, in steps with pause points in between."""
         documents, positions = self._documents, self._positions
         while len(documents) > _FREED_PER_PAUSE or len(positions) > _FREED_PER_PAUSE:
             del documents[-_FREED_PER_PAUSE:]

@@ -32,8 +32,10 @@ RETURN_TRIP_MS_MAX: Final = 50
 RETURN_TRIP_DIVISOR: Final = 10
 """The reserved time is at most the remaining time divided by this."""
 SWEEP_GAP_NS_PER_RPC: Final = 5_000
-"""A search for expired RPCs visits every pending RPC. The next search waits at least this long for each of them, so
-that thousands of RPCs that expire one after another cannot occupy the event loop.
+"""The minimum time between two sweeps for expired RPCs, per pending RPC.
+
+A sweep visits every pending RPC. Without this gap, thousands of RPCs that expire one after another would monopolize the
+event loop.
 """
 
 
@@ -76,7 +78,7 @@ class RpcClient:
         self._byte_count = 0
         """The total size of the long responses that are arriving."""
         self._sweep: asyncio.TimerHandle | None = None
-        """One timer for all deadlines. Nearly all RPCs end early, so a timer for each would only be cancelled again."""
+        """One timer for all deadlines. Nearly all RPCs finish in time, so per-RPC timers would just be cancelled."""
         self._sweep_ns = inf
         node.register_handler(ResponsePiece, self._on_response_piece)
         node.is_calling = self._is_calling

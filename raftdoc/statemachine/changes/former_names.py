@@ -2,8 +2,8 @@
 
 Grants belong to names, and the change log has documents that were changed or deleted before a rename. So those changes
 are shown only to a reader who may also read the former name. A rename marks each group's log before it changes the
-catalog. If the rename then fails, the mark has the present name, and hides nothing. Once no node serves the old
-name, the rename moves the mark past the writes that were made in the meantime.
+catalog. If the rename then fails, the mark carries the database's current name, and so hides nothing. Once no node
+serves the old name, the rename moves the mark past the writes that were made in the meantime.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import msgpack
 
 FORMER_NAMES_META_NAME: Final = "former_names"
 FORMER_NAMES_MAX: Final = 16
-"""Beyond this many names, the oldest are merged under the empty name, which needs a grant for all databases."""
+"""The limit on stored names. The oldest are merged under the empty name, which only a grant on all databases covers."""
 
 
 class FormerName(NamedTuple):

@@ -23,9 +23,12 @@ from raftdoc.storage.keyspace import GroupKeys
 
 HOLD_META_NAME: Final = "hold"
 PERIOD_MS: Final = CHANGES_HOLD_MS // 32
-"""The changes of migrations that run within about this time expire together, which keeps `Hold.periods` short."""
+"""Migrations that run within about this time of each other expire together, which keeps `Hold.periods` short."""
 DATA_SIZE_FACTOR: Final = 4
-"""A migration of all documents logs each twice, as the old and the new version, and so does its undo."""
+"""The size limit for held changes is CHANGES_BYTES_MAX plus this multiple of the data size.
+
+A migration of all documents logs each one twice, as the old and the new version, and so does its undo.
+"""
 
 
 def is_held_author(author: Sequence[Any] | None) -> bool:
@@ -61,7 +64,8 @@ class Hold(NamedTuple):
 
     def extend(self, position: int, until_ms: int, held_bytes: int, data_bytes: int) -> Hold:
         """Return a copy that also retains the changes of migrations after `position`, until `until_ms`."""
-        # The limit never shrinks, because an earlier migration may have deleted the documents that justified it.
+        # Never lower `bytes_max`: the data may have shrunk because an earlier migration deleted documents, whose old
+        # versions are still held.
         bytes_max, earlier = max(self.bytes_max, CHANGES_BYTES_MAX + DATA_SIZE_FACTOR * data_bytes), self.periods
         if earlier and self.until_ms // PERIOD_MS >= until_ms // PERIOD_MS:
             (position, _, held_bytes), until_ms, earlier = earlier[-1], max(until_ms, self.until_ms), earlier[:-1]

@@ -167,11 +167,13 @@ class LoggedChange(NamedTuple):
     paths: bytes = b""
     """The `Update.paths` of an update, if they are known and old documents are kept."""
     author: Sequence[Any] | None = None
-    """The user and label of the write, as the fields of an `Author`. None if history is off, and empty if the
-    transaction was prepared before history was turned on.
+    """The user and label of the write, as the fields of an `Author`.
+
+    None if history is off and the change is not held. Empty if the transaction was prepared before history was turned
+    on.
     """
     atomic_command: int | None = None
-    """The number of the change's command within its Raft entry. None if history is off or the command is not atomic."""
+    """The number of the change's command in its Raft entry. None if the command is not atomic, or `author` is None."""
 
     @property
     def byte_count(self) -> int:
@@ -297,7 +299,7 @@ class ChangeWriter(NamedTuple):
 WRITERS: Final[Mapping[tuple[bool, ...], ChangeWriter]] = {
     fields: ChangeWriter(*fields) for fields in product((False, True), repeat=len(ChangeWriter._fields))
 }
-"""Every possible writer, keyed by its fields. Looking one up saves a constructor call for each log entry."""
+"""Every possible `ChangeWriter`, keyed by its fields. A lookup saves a constructor call for each log entry."""
 
 
 class ChangeView:

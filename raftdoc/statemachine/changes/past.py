@@ -1,11 +1,11 @@
 """Finds the contents of documents at a past time, in a change log that keeps history.
 
-The first change of a document after that time contains the version that is wanted. In every group, a cross-shard
-transaction counts at its commit time, so all groups include it or none does. While history is on, log times are
-advanced so that a commit is no earlier than any shard's PREPARE, and no later than any shard's FINISH. The times of one
-document's changes therefore never decrease. If a shard applied a FINISH before history was on, its history starts no
-earlier than that transaction's commit. If the groups' log times are too far apart to be advanced, the times between
-them cannot be read (`ChangeLog.unordered_ms`).
+The wanted version of a document is the old document in its first change after that time. Every group dates a
+cross-shard transaction at its commit time, so either all groups include the transaction or none does. While history is
+on, log times are advanced so that a commit is no earlier than any shard's PREPARE, and no later than any shard's
+FINISH. The times of one document's changes therefore never decrease. If a shard applied a FINISH before history was on,
+its history starts no earlier than that transaction's commit. If the groups' log times are too far apart to be advanced,
+the times between them cannot be read (`ChangeLog.unordered_ms`).
 
 Times are operation times. The times of different groups are comparable only to the millisecond, so a read of a sharded
 database must use the last operation time of a millisecond.
@@ -34,7 +34,7 @@ CHANGES_PER_STEP: Final = 32
 """How many changes are decoded between two pauses. That takes about as long as one batch of the history index scan."""
 PAGE_DOCUMENTS: Final = 2000
 PAGE_BYTES: Final = MIB
-"""The limits of a page. The document that reaches either limit is the page's last."""
+"""The size limits of a page. The page ends with the document that reaches either limit."""
 
 OldPage: TypeAlias = tuple[list[tuple[bytes, bytes | None]], bytes | None]
 """Id keys with their old documents, and the id key after which the next page continues, or None at the end."""
@@ -69,7 +69,8 @@ class PastChanges:
             if listed is None:
                 after = self._find_last_position()
                 # The log and the history index each list all changed ids, so scan both in lockstep, and stop when
-                # either ends. The log is shorter for a recent time, and the index if few documents have history.
+                # either ends. The log is shorter if the time is recent, and the index is shorter if few documents have
+                # history.
                 from_index = self._view.scan_changed_ids(collection_id, after, b"")
                 for ids in chain.from_iterable(zip(self._scan_log(collection_id, after), from_index, strict=False)):
                     id_keys.update(ids)

@@ -95,8 +95,9 @@ class ChangeLog(NamedTuple):
     late: tuple[tuple[int, int], ...] = ()
     """With history: (commit time, log time) pairs for cross-shard commits that this shard logged unusually late."""
     unordered_ms: tuple[int, ...] = ()
-    """With history: the first and the last of the times at which the database cannot be read, or empty. A transaction
-    had groups whose log times were this far apart, so the groups disagree on when it happened.
+    """With history: the first and last time of a range in which past reads are rejected, or empty.
+
+    A cross-shard transaction's groups had log times this far apart, so they disagree on when it happened.
     """
 
     @property

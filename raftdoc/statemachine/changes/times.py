@@ -20,13 +20,15 @@ from raftdoc.statemachine.operation_time import (
 FINISH_LAG_MS: Final = 1000
 """A shard normally logs its part of a cross-shard transaction within this time of the commit."""
 LATE_COMMITS_MAX: Final = 16
-"""The most late commits that a change log remembers separately. Beyond that, neighbors are merged into one time range,
-so a feed that ends at a given time must read further to find all commits before that time.
+"""The limit on the late commits that a change log records separately.
+
+Beyond it, neighboring commits are merged into one time range. A feed that ends at a given time must then read further
+to find all commits before that time.
 """
 
 
 def record_commit(log: ChangeLog, commit_ms: int, time_ms: int) -> ChangeLog:
-    """Return `log`, with a note if this shard logs a cross-shard commit of `commit_ms` unusually late, at `time_ms`."""
+    """Return `log`, adding to `log.late` if a commit from `commit_ms` is logged unusually late, at `time_ms`."""
     if time_ms <= find_logged_ms(log, commit_ms):
         return log
     # The new pair gets FINISH_LAG_MS as a margin, so that it also covers other commits delayed by the same outage.
@@ -39,7 +41,7 @@ def record_commit(log: ChangeLog, commit_ms: int, time_ms: int) -> ChangeLog:
 
 
 def record_unordered(log: ChangeLog, first_ms: int, last_ms: int) -> ChangeLog:
-    """Return `log`, with a range of times added to those at which the database cannot be read."""
+    """Return `log` with its unreadable time range, `unordered_ms`, widened to include `first_ms` to `last_ms`."""
     is_retained = log.unordered_ms and log.unordered_ms[1] >= operation_time_to_ms(log.first_time)
     times_ms = first_ms, last_ms, *(log.unordered_ms if is_retained else ())
     return log._replace(unordered_ms=(min(times_ms), max(times_ms)))

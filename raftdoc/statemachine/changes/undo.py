@@ -1,4 +1,4 @@
-"""The undo log: the old versions of what a shard has recently changed. It lets a snapshot read the recent past.
+"""The undo log: the old versions of the documents that a shard has recently changed, for snapshot reads.
 
 Unlike the change log, it is only in memory, costs no write, and is always on in the groups of a sharded database. It is
 not part of the replicated state, so each replica may retain a different amount.
@@ -34,7 +34,7 @@ TRANSACTIONS: Final = ""
 TRANSACTION_ID_BYTES: Final = 16
 RECORD_OVERHEAD_BYTES: Final = 200
 INLINE_RECORDS_MAX: Final = 2000
-"""The most records to scan on the event loop, which takes about a millisecond. Longer scans run in a thread."""
+"""The limit on records to scan on the event loop, which takes about a millisecond. Longer scans run in a thread."""
 
 _INDEX: Final = itemgetter(0)
 _END_OFFSET: Final = attrgetter("end_offset")
@@ -93,7 +93,7 @@ class UndoLog:
         """Return the records of the entries after `index`, in order, or the first `count_max` of them.
 
         Raises:
-            Compacted: some of these records have been trimmed. The other methods assume that they have not.
+            Compacted: some of these records have been trimmed. The other methods do not check for that.
         """
         if index < self.first_index:
             raise Compacted(index, self.first_index, "the snapshot has expired: this node no longer has its documents")
@@ -122,7 +122,7 @@ class UndoLog:
 
 
 def find_open_transactions(records: Sequence[UndoRecord], open_after: Iterable[bytes]) -> set[bytes]:
-    """Return the cross-shard transactions that were in progress before `records`, given the ones after them."""
+    """Return the cross-shard transactions that were open before `records`, given those open after the records."""
     found = set(open_after)
     for _, collection, id, old, _, _ in reversed(records):
         if collection == TRANSACTIONS:

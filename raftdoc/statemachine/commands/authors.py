@@ -1,7 +1,8 @@
 """The author of a command, which a database with history stores with each change.
 
-Only a database with history needs authors, and a node may not know yet that history was turned on. So apply rejects a
-command without an author as UNATTRIBUTED, and the router resends it with one: see `routing.authors`.
+A database needs authors only if it keeps history or holds the changes of migrations, and a node may not know yet that
+it does. So apply rejects a command without an author as UNATTRIBUTED, and the router resends it with one: see
+`routing.authors`.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ class Permit(NamedTuple):
     ballot: int = 0
     home: int = 0
     seen: int = 0
-    """For a write that names only the id, the revision at which its binding was read. 0 if it names the shard key."""
+    """For a write by id alone, the home's revision when it read the binding. 0 if the write names the shard key."""
     target: int | None = None
     """A shard key hash that identifies the shard to which the document may move."""
 
@@ -38,9 +38,9 @@ class Binding(NamedTuple):
     """
 
     place: int
-    """A shard key hash that identifies the shard. The document's own hash may be any other in that shard's range."""
+    """A shard key hash that identifies the shard. The document's own hash may differ, within the same shard."""
     ballot: int = 0
-    """The binding's version: the revision of the shard that stores the binding, when it last issued or renewed it."""
+    """The binding's version: the home shard's revision when that shard last issued or renewed the binding."""
     target: int | None = None
     """A shard key hash that identifies the shard to which the document is moving, or has just moved."""
     formers: Sequence[Sequence[int]] = ()

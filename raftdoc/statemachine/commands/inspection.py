@@ -98,7 +98,7 @@ def unwrap_fence(command: bytes) -> bytes:
 
 def request_of(command: bytes) -> Any:
     """Return a command's `request` field: the idempotency key and its metadata, or None."""
-    # An `Unpacker` clears 40 KB when it is created, which takes longer than decoding a short command.
+    # Decode a short command in full. That is faster than creating an `Unpacker`, which zeroes 40 KB.
     return decode(command).request if len(command) <= DECODED_BYTES_MAX else _FieldReader(command).read("request")
 
 

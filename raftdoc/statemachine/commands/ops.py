@@ -437,7 +437,7 @@ WRAPPING_OPS: Final = frozenset(
 )
 """Ops that wrap an encoded command in their `inner` field, and repeat that command's `request` field."""
 ATTRIBUTED_OPS: Final = WRITING_OPS | SCHEMA_CHANGE_OPS | {Op.FENCED.number}
-"""The ops that must be wrapped in AUTHORED, which names their author, if the group keeps history."""
+"""The ops that must be wrapped in AUTHORED, which names their author, if the group keeps history or has a `Hold`."""
 OWN_ENTRY_OPS: Final = _ops_with(OpTrait.OWN_ENTRY)
 
 _COMMAND_CLASSES: Final[Mapping[int, Any]] = {

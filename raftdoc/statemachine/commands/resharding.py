@@ -32,7 +32,7 @@ def update_shard_schema(
 ) -> bytes:
     """During a split, make a new shard's collections match those of the primary shard.
 
-    Only the collections whose ids are in `bounds` are replaced. It lists the start and the end of each range of ids.
+    Only the collections whose ids are in `bounds` are replaced. `bounds` has the start and end of each id range.
 
     The outcome is `outdated`, or `ok` with the command's log index as its data.
     """

@@ -32,7 +32,7 @@ BATCH_WORK_BYTES_MAX: Final = MIB
 """The most that a batch of updates or deletes reads or writes. It is below the work limit of every command."""
 
 _LoggedWrite: TypeAlias = tuple[Operation, bytes, int, bytes | None, bytes | None, int]
-"""The operation, the id key, the revision, the new document, the old stored value and the sequence number."""
+"""A write for the change log: (operation, id key, revision, new document, old stored value, sequence number)."""
 
 
 class _Targets(NamedTuple):

@@ -203,7 +203,7 @@ class StepApplier:
                 return NOT_FOUND, None
             created = change.apply_to(orjson.loads(base), is_insert=True) or base
             if self._target.routes:
-                # Report a duplicate id before the document is validated, as without shards.
+                # Report a duplicate id before validating the document, as an unsharded collection does.
                 check_id_not_elsewhere(self._target, self._name, id_key)
             return self._store(collection, id_key, None, created, answer)
         body = old[DOCUMENT_HEADER.size :]
@@ -220,9 +220,9 @@ class StepApplier:
         return self._write(collection, id_key, old, stored, answer, change.operation_for(stored))
 
     def _check_upserted_document(self, step: WriteStep) -> None:
-        """Raise the error of an upsert that cannot build its new document. Call this before reporting a taken id.
+        """Raise if an upsert cannot build its new document. Call this before reporting that the id is taken.
 
-        That is MongoDB's order of errors, and the only possible one for an upsert that is computed before its commit.
+        MongoDB reports the errors in that order. So does a transaction, which builds the document before it commits.
         """
         is_upsert = step[0] == StepKind.UPDATE and step[4] is not None
         if is_upsert and self._target.staged.progress.feature_level >= Feature.UPSERT_ERRORS:

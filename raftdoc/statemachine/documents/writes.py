@@ -116,7 +116,7 @@ def _check_permitted(
     target: DatabaseSlice, guards: WriteGuards, collection: Collection, id_key: bytes, old: bytes | None, new: bytes
 ) -> None:
     if old is None and not target.is_draft:
-        # Report a duplicate id before a denial, as without shards.
+        # Report a duplicate id before denying access, as an unsharded collection does.
         check_id_not_elsewhere(target, collection.name, id_key)
     guards.check_write(collection.name, old, new, _list_earlier_times(target))
 

@@ -29,9 +29,9 @@ from raftdoc.query.indexes.work import SHORT_KEY_BYTES, SMALL_ENTRIES_MAX
 from raftdoc.statemachine.indexes.records import KEY_LENGTH, CollectionIndex
 
 PATH_COMPONENTS_MAX: Final = 64
-"""An index with more path components in total is not compiled, which keeps a compilation below about 10 ms."""
+"""The limit on the total path components of an index that is compiled. It keeps a compilation below about 10 ms."""
 CHARGED_ELEMENTS_MIN: Final = 256
-"""Short arrays are charged together once they have this many elements, because a charge costs half an entry."""
+"""Array elements are charged to the work budget in batches of this many: one charge takes as long as half an entry."""
 
 _ENCODE_FIELD: Final = (
     r'if kind is str and "\0" not in value# and "\1" not in value#:',
@@ -96,7 +96,7 @@ def compute_entries(
 ) -> tuple[ComputedEntries, Sequence[int]]:
     """Return the documents' index entries, and the positions of the documents that need the general `KeyMaker`.
 
-    `charge` is called with a number of entries before most of them are computed. It may raise to abort the work.
+    `charge(count)` charges entries to the work budget, mostly before they are computed. It may raise to abort the work.
     """
     made, definition, maker = ComputedEntries(), index.definition, index.maker
     left: Sequence[int] = range(len(documents))
@@ -122,7 +122,7 @@ def _find_fields_below(array_path: Path, paths: Sequence[Path]) -> list[int]:
 
 
 def _find_array_path(document: dict[str, Any], paths: Sequence[Path]) -> Path:
-    """Return the path of the first array on one of the paths, or an empty path if there is no array."""
+    """Return the path of the first array that any of `paths` leads through or to, or () if there is no array."""
     for path in paths:
         value: Any = document
         for depth, name in enumerate(path, start=1):

@@ -28,7 +28,7 @@ from raftdoc.storage.engine import KeyValueBatch
 from raftdoc.storage.keyspace import prefix_stop
 
 BATCH_BYTES: Final = 48 * KIB
-"""The leader decodes this many bytes of a step's documents at a time, so that their objects stay in the CPU's cache."""
+"""The leader decodes a step's documents in batches of this size, so that the decoded objects stay in the CPU cache."""
 
 
 class StepEntries(NamedTuple):
@@ -59,7 +59,8 @@ class LongStep:
         # the keys are sent through the log without the prefix.
         self._index = index._replace(maker=index.definition.create_key_maker(), prefix=b"")
         self._index_prefix = index.prefix
-        # Safety: take the digest and open the scan together. A scan sees the state at its creation, so the two agree.
+        # Safety: take the digest and open the scan in one step. A scan sees the state as of its creation, so the digest
+        # then describes the scanned documents.
         self._digest = collection.digest.to_bytes(DIGEST_BYTES)
         self._scan = staged.engine.scan(self._prefix + build.built_to, prefix_stop(self._prefix))
         self._stop: bytes | None = None
@@ -81,7 +82,7 @@ class LongStep:
                 entries |= batch.entries
                 index.record_multikey_paths(batch.multikey_paths)
                 document_count, room_bytes = document_count + len(keys), room_bytes + batch.room_bytes
-            # In a unique index, documents of different batches may have the same key.
+            # Give up if two batches have produced the same key, which is a duplicate in a unique index.
             is_computed = batch is not None and len(entries) == count_before + len(batch.entries)
         if not is_computed or measure_entries(entries) > PIECE_BYTES:
             return self._stop, None

@@ -164,7 +164,7 @@ class CollectionIndex(Record):
     ) -> int:
         """Replace a document's only entry, and return the number of entries that were removed or added.
 
-        An entry is a value key and its `exact`. An empty value key stands for no entry.
+        `removed` and `made` are (value key, `exact`) pairs. An empty value key means that there is no entry.
         """
         digest, byte_count, count = self.digest, 0, 0
         if removed[0]:

@@ -24,7 +24,8 @@ class IndexSummary:
         self.covered_fields: list[frozenset[str]] | None = None
         """For each index, the top-level fields that it reads.
 
-        None if any index is partial, or is neither ordered nor hashed. Other fields may then make it reject a document.
+        None if any index is partial, or is neither ordered nor hashed. Such an index may reject a document because of
+        other fields.
         """
         if all(index.partial is None and index.kind in (ORDERED_KIND, HASHED_KIND) for index in definitions):
             self.covered_fields = [

@@ -103,8 +103,9 @@ class _StepDocuments:
     """The stored values by collection id and id key. None means that the document does not exist."""
     collections: dict[int, Collection] = field(default_factory=dict)
     superseded: dict[tuple[int, bytes], int] = field(default_factory=dict)
-    """The revision of the last logged update or delete, by collection id and id key. The new shards remove older copies
-    of these documents. Only for collections with a shard key.
+    """The revision of the last logged update or delete, by collection id and id key, in collections with a shard key.
+
+    The new shards remove older copies of these documents.
     """
     byte_count: int = 0
     deferred_bytes: int = 0

@@ -45,9 +45,9 @@ def bind(target: DatabaseSlice, command: Command) -> Outcome:
                 bound[id_key] = new = Binding(place, ballot)
                 store_binding(staged, collection, id_key, new, is_new=True)
         elif ballot and old.target is None and place in (None, old.place):
-            # Renew the binding's version (`ballot`) only for a writer that accepts its current shard. Moving an id to
-            # another shard requires an unchanged ballot, so otherwise two writers that try it could block each other
-            # forever.
+            # Renew the binding's version (`ballot`) only if the writer wants the shard that the binding already names.
+            # Moving an id to another shard requires an unchanged ballot. If every writer renewed it, two writers that
+            # both try to move the id could block each other forever.
             bound[id_key] = new = old._replace(ballot=ballot, vacant_ms=0)
             store_binding(staged, collection, id_key, new)
     return _report_bindings(target, collection, bound.values(), ballot)
@@ -67,8 +67,8 @@ def rebind(target: DatabaseSlice, command: Command) -> Outcome:
                 new = new._replace(ballot=expected if new.vacant_ms else ballot)
             store_binding(staged, collection, id_key, new)
         results.append(new)
-    # Once an id's binding is removed, retries for that id come to this shard instead of the shard that it was bound to.
-    # So adopt that shard's horizon, to reject the old idempotency keys whose records it has already evicted.
+    # Once an id's binding is removed, retries for that id come to this shard instead of the formerly bound shard. So
+    # adopt the bound shard's eviction horizon, and reject the old idempotency keys whose records it has evicted.
     horizon_ms = min(command.horizon_ms, staged.time_ms - IDEMPOTENCY_KEY_AGE_MS_MIN)
     staged.progress.request_horizon_ms = max(staged.progress.request_horizon_ms, horizon_ms)
     return _report_bindings(target, collection, results, ballot)

@@ -12,9 +12,9 @@ stores a *floor*, the lowest ballot that it accepts. A permit with a lower ballo
 number thus revokes a permit that may still be in flight, without a clock and without a record for the id. Raising the
 floor also voids the permits of other ids, which are simply requested again.
 
-1. A shard creates a document, or records that an id has none, only with a valid permit. A home needs none for an
-   unbound id, nor does a request with a filter on one value. A command that lacks one returns UNBOUND, and the router
-   obtains it. A home that creates the document of an unbound id binds it in the same command.
+1. A shard creates a document, or records that an id has none, only with a valid permit. A home needs no permit for an
+   unbound id, nor does a request that filters on one shard key value. A command without a permit returns UNBOUND, and
+   the router obtains the permit. A home that creates the document of an unbound id binds it in the same command.
 2. A binding is replaced only after its shard has voided its ballot and has confirmed that the document is absent
    (REVOKE_IDS), and only if it has not been granted since (REBIND). `routing.bindings` runs these steps.
 3. Before a document moves, its binding gets a `target`. Such a binding grants no permit, except to the move, and a read

@@ -48,8 +48,8 @@ def apply_routed(target: DatabaseSlice, command: Command) -> Outcome:
             raise build_moved_error(target, collection)
         for id_key, permit in route.bindings.items():
             if permit is None:
-                # The proposer found the id bound to no shard. Verify that now, because the inner command may only
-                # record a "no match" result, in which case it names no id for later checks to see.
+                # The proposer found the id unbound. Verify that here, because the inner command may just record a "no
+                # match" result, and would then name no id for the later checks.
                 bound = read_binding(staged, staged.keys, collection.id, id_key)
                 is_outdated = bound is not None and (bool(bound.formers) or not service.serves_place(bound.place))
             else:

@@ -66,7 +66,7 @@ def unchanged_check(
 
 
 def with_unknown_rights(check: Check) -> Check:
-    """Return a query's check, changed to say that the query ran before every change of access rights.
+    """Return a query's check, marked so that the query counts as older than every change of access rights.
 
     Rights are stored in the catalog group, so this sets the log index at which the query read that group to 0.
     """

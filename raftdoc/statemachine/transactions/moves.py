@@ -70,7 +70,7 @@ def list_leaving(target: DatabaseSlice, strays: Iterable[DocumentRef]) -> dict[D
 def find_departures(
     target: DatabaseSlice, leaving: Mapping[DocumentRef, int], written: Sequence[DocumentWrite]
 ) -> list[Departure]:
-    """Return a `Departure` for each document that moves to another shard, and revoke this shard's right to its id.
+    """Return a `Departure` for each document that moves to another shard, and revoke this shard's permit for the id.
 
     Call this after the writes to the documents have been rolled back.
 

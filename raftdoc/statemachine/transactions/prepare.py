@@ -72,7 +72,7 @@ KEEPS_HISTORY: Final = "history"
 """A shard that keeps history sets this field in its vote, to require a commit time no earlier than any PREPARE."""
 
 ADOPTED_AHEAD_MS_MAX: Final = 2 * WALL_CLOCK_SKEW_MS_MAX
-"""How far a transaction may advance a group's log time. The clocks of two leaders differ by no more than this."""
+"""The most that a transaction may advance a group's log time: the maximum skew between two leaders' clocks."""
 
 LOCK_EFFORT: Final = 10
 """The effort of releasing one lock. See `effort`."""
@@ -316,8 +316,9 @@ def finish(target: DatabaseSlice, command: Command) -> Outcome:
 def adopt_time(target: DatabaseSlice, time_ms: int) -> bool:
     """Advance the log time to another group's, unless that is implausibly far ahead. Return whether it was adopted.
 
-    Safety: log time never goes back, and it expires idempotency keys and documents. So one group's wrong time must not
-    spread. History then cannot order the transaction, and rejects reads between the two times instead.
+    Safety: one group's wrong time must not spread, because log time never goes back, and drives the expiry of
+    idempotency keys and documents. If the time is not adopted, history cannot order the transaction, so past reads
+    between the two times are rejected.
     """
     staged, log = target.staged, target.log
     if time_ms <= staged.time_ms + ADOPTED_AHEAD_MS_MAX:

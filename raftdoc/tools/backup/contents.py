@@ -24,8 +24,7 @@ from raftdoc.tools.backup.renames import Rename, undo_renames
 
 DIGEST_BYTES: Final = 16
 RUN_RECORDS_MAX: Final = 500
-"""The most records that are applied in one batch. Each id is a SQL parameter, and old SQLite versions allow only 999.
-"""
+"""The limit on records per batch. Each id is a SQL parameter, and old SQLite versions allow only 999."""
 
 
 class CollectionTotals:

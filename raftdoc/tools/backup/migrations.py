@@ -1,7 +1,7 @@
 """Stops a restore into a live database if the backup and the database have not run the same migrations.
 
 A migration runs once, so documents restored from before it would stay unconverted, and documents restored from after it
-would be converted twice. The records do not say which collections a migration depends on, so every difference counts.
+would be converted twice. A migration's record does not say which collections it depends on, so every difference counts.
 """
 
 from __future__ import annotations
@@ -33,7 +33,8 @@ class MigrationGuard:
         live = await database[RECORDS_COLLECTION].with_options(missing_is_empty=True, exact=True).find().to_list()
         backed_up = list(self._backed_up)
         # Match the backup's records with the live ones: first by `seed`, which identifies one run of a migration, and
-        # then by `checksum`, which identifies its file even after a rename. Other tools write neither, so use `_id`.
+        # then by `checksum`, which identifies its file even after a rename. Records from other tools have neither
+        # field, so fall back to `_id`.
         for field in ("seed", "checksum"):
             for record in [*filter(_is_done, live)]:
                 key = record.get(field, record["_id"])

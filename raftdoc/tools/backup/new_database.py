@@ -558,7 +558,7 @@ class NewDatabase:
             await self._send_call("DELETE", path)
 
     async def _rename(self, collection: str, to: str) -> None:
-        """Rename a collection. Ignore NotFound: nobody else writes here, so an earlier attempt has renamed it."""
+        """Rename a collection. NotFound means that an earlier attempt has renamed it, as nobody else writes here."""
         self._made.discard(collection)
         body = orjson.dumps({"to": to, "drop_target": True})
         with suppress(NotFound):

@@ -65,7 +65,7 @@ class Obstacles:
         """Return a document's keys in all unique indexes, each prefixed with the name of its index."""
         values = set[bytes]()
         for index in self._list_indexes(collection):
-            # `find` reports a document that cannot be indexed.
+            # If the document cannot be indexed, skip the index. `find` reports that as an obstacle.
             with suppress(NotIndexable):
                 values |= {index.name.encode() + b"\0" + key for key in index.build_entries(document)}
         return values

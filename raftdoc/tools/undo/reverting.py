@@ -33,7 +33,7 @@ class SelectedWrite(NamedTuple):
     """The write's changes, newest first."""
 
     def keep(self, conflicts: list[UndoConflict]) -> Inverse:
-        """Return the inverse that reverts nothing of this write, because of `conflicts`."""
+        """Return an `Inverse` with no steps, which leaves this write in place because of `conflicts`."""
         return Inverse([], conflicts, len(self.changes) if self.is_atomic else 0)
 
 
@@ -48,7 +48,7 @@ class Inverse(NamedTuple):
     """Each change to revert, with the document before and after reverting it."""
     conflicts: list[UndoConflict]
     kept_count: int = 0
-    """The number of changes, if the write is atomic and stays whole."""
+    """The number of the write's changes, if the write is atomic and a conflict keeps all of it from being reverted."""
 
 
 def invert(write: SelectedWrite, present: Mapping[bytes, Document | None], *, overwrites: bool) -> Inverse:

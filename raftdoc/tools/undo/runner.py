@@ -43,19 +43,20 @@ from raftdoc.tools.undo.selection import (
 
 Winner: TypeAlias = Literal["later", "undo"]
 Progress: TypeAlias = Callable[[int, int], None]
-"""Receives the number of writes that are done, and their total."""
+"""A progress callback. It receives the number of finished writes, and the total number."""
 _Page: TypeAlias = tuple[list[Version], str | None]
 
 BATCH_CHANGES: Final = 100
-"""The undo commits a transaction once it has this many changes or BATCH_BYTES, to block other writers only briefly."""
+"""The undo commits after this many changes or BATCH_BYTES, so that a transaction blocks other writers only briefly."""
 BATCH_BYTES: Final = MIB
 FEED_BATCH_S: Final = 0.01
-"""How long the feed is read between two thread switches. Unlike a count, a time also bounds the size of a batch."""
+"""The feed is read in batches of this duration, one per thread switch. A time limit also bounds a batch's bytes."""
 LISTED_CONFLICTS_MAX: Final = 1000
 TIMEOUT_S: Final = 60.0
 FIRST_PAGE_VERSIONS: Final = 4
-"""How many versions the first request for a document's history reads. Most documents have few later changes, so this is
-small. Each further request reads twice as many.
+"""The number of versions in the first request for a document's history. Each further request doubles it.
+
+It is small because most documents have few later changes.
 """
 UNFIT_STATUSES: Final = (HTTPStatus.REQUEST_ENTITY_TOO_LARGE, HTTPStatus.UNPROCESSABLE_ENTITY)
 
@@ -72,7 +73,7 @@ class UndoReport:
     conflicts: list[UndoConflict] = field(default_factory=list)
     """The first 1,000 conflicts."""
     kept_count: int = 0
-    """The number of changes that are not reverted because their transaction has a conflict, and so stays whole."""
+    """The number of changes that are not reverted because they belong to an atomic write that has a conflict."""
 
     def add(self, inverse: Inverse) -> None:
         for change, _, _ in inverse.steps:
@@ -180,7 +181,8 @@ class Undo:
         end = database.snapshot()
         held = partial(watch, filter=None, snapshot=False, resume_after="start", previous=True, until=end, held=True)
         obstacles = Obstacles(database, self._writes, dropped_indexes)
-        # Unlike `plan`, trust the lists of undone writes from all users. Only a user who may migrate has changes held.
+        # Unlike `plan`, trust every user's list of undone writes, because only users who may run migrations can write
+        # held changes.
         changes = Watch(database._portal, held)._read_ahead(FEED_BATCH_S)
         self._writes.load(changes, list_unique_values=obstacles.list_unique_values)
         return self._plan_writes(obstacles, show)
@@ -259,7 +261,7 @@ class Undo:
         if transaction[UNDO_COLLECTION].get(PROGRESS_ID) != self._progress:
             raise InvalidUse("another undo has written to this database meanwhile: run this one again")
         # Write before the other reads. Until its first write, a transaction keeps its reads in one snapshot. With
-        # shards, refreshing that costs a two-phase commit, and can pause all writers of the database.
+        # shards, refreshing that snapshot costs a two-phase commit, and can pause all writers of the database.
         transaction[UNDO_COLLECTION].put({"_id": PROGRESS_ID})
         present, inverses = _read_documents(transaction, batch), []
         progress["writes"] = []

@@ -90,7 +90,7 @@ class Selection(NamedTuple):
 
 
 def document_key(collection: str, id: Any) -> bytes:
-    """Return the same bytes for all spellings of an id, such as 1 and 1.0."""
+    """Return a key that identifies a document in the database. Equal ids, such as 1 and 1.0, get the same key."""
     return collection.encode() + b"\0" + id_key(parse_id(orjson.dumps(id).decode(), is_json=True))
 
 
@@ -124,9 +124,6 @@ class SelectedWrites:
         range. Before `complete_ms`, it may lack changes. If the selection has an end time, `read_versions` supplies the
         later changes. Otherwise the feed must reach the present. `is_trusted` says whether to believe a user's earlier
         undos about which writes they have reverted.
-
-        Before `complete_ms`, the feed may lack changes. If the selection has an end, the later changes come from
-        `read_versions`. Otherwise the feed must reach the present. `is_trusted` says whether a user's undos count.
 
         Raises:
             InvalidUse: a selected collection was dropped or renamed, or the selection includes a time without history.
@@ -238,8 +235,9 @@ class SelectedWrites:
             number, write, user, listed = found
             reverted = zip(orjson.loads(listed))
             if not is_trusted(user):
-                # This user's list of reverted writes may be false, so it cancels nothing. But if it names an earlier
-                # undo, that undo may really be reverted, so ignore it too. At worst, this reports extra conflicts.
+                # This user's list of reverted writes may be false, so don't let it cancel any write. But if the list
+                # names an earlier undo, that undo may really have been reverted, so discard that undo's list too. At
+                # worst, this reports extra conflicts.
                 self._tables.executemany("delete from undos where write = ?", reverted)
             elif not self._run("select 1 from cancelled where write = ? and is_undone", (write,)).fetchone():
                 self._run("insert or ignore into cancelled values (?, false)", (write,))
@@ -252,9 +250,10 @@ class SelectedWrites:
         )
 
     def _order_simultaneous_changes(self, list_values: UniqueValueLister) -> None:
-        """Order the changes of one commit time by the unique values that pass between their documents.
+        """Order the changes that share a commit time, so that each unique value is released before it is taken.
 
-        The feed does not order the shards' parts of a transaction, and a wrong order would find such a value taken.
+        The feed does not order the shards' parts of a transaction, and in a wrong order the undo would hit a false
+        duplicate.
         """
         query = """
             select time_ms, collection, number, key, versions from changes join selected using (write)

@@ -49,8 +49,9 @@ LEVELS_MAX: Final = 100
 NULL_PATHS_KEY: Final = b"raftdoc:nulls"
 """The file metadata that lists the fields that were null in any document. Any other null is a missing field."""
 NULL_RUNS_KEY: Final = b"raftdoc:null_runs"
-"""The key of the file metadata that stores `_NullRuns` for fields that are null in some documents and missing in
-others. The value is a JSON list of (path, runs) pairs, compressed with zlib and encoded in Base64.
+"""The file metadata key that stores `_NullRuns` for fields that are null in some documents and missing in others.
+
+The value is a JSON list of (path, runs) pairs, compressed with zlib and encoded in Base64.
 """
 
 _Path: TypeAlias = tuple[str, ...]
