@@ -259,10 +259,13 @@ async def test_changes_from_before_the_rename_of_a_database_need_the_right_on_th
         if later_parts > parts:
             await raw.split(later_parts)
             await world.wait_until("the split", lambda: len(world.database("n1").record_of("raw").parts) == later_parts)
-        await raw._caller.call("POST", "/v1/dbs/raw/rename", raw._options, body=b'{"to":"shop"}')
+        call = "POST", "/v1/dbs/raw/rename", raw._options
+        await raw._caller.call(*call, body=b'{"to":"shop"}', conditions=[("Idempotency-Key", "k")])
         await ada["shop"]["c"].put("a", {"n": 1})
         assert [each.document for each in await bob["shop"]["c"].history("a")] == [{"_id": "a", "n": 1}]
         assert len(await ada["shop"]["c"].history("a")) == 3
+        await raw._caller.call(*call, body=b'{"to":"shop"}', conditions=[("Idempotency-Key", "k")])
+        assert len(await bob["shop"]["c"].history("a")) == 1, "a retry must hide nothing more"
         assert [each["document"] for each in await list_events(bob)] == [{"_id": "a", "n": 1}]
         assert len(await list_events(ada)) == 3
         assert [len(await list_events(user, "&held=true")) for user in (ada, bob)] == [1, 0]

@@ -35,7 +35,7 @@ class DatabaseRenamer:
         services: NodeServices,
         catalog: DatabaseCatalog,
         status: StatusReporter,
-        end_name: Callable[[Request, DatabaseRecord, str], Awaitable[None]],
+        end_name: Callable[[Request, DatabaseRecord, str, int], Awaitable[None]],
     ) -> None:
         """`end_name` marks in each group's change log that the changes so far were made under the given name."""
         self._node = services.node
@@ -73,14 +73,16 @@ class DatabaseRenamer:
                 # Safety: writes were still accepted under the old name after the change log was first marked, so mark
                 # it again. First compare the group: on a late retry, another database may have the new name.
                 if record.group == outcome.data:
-                    await self._hide_earlier_changes(request, record, name)
+                    await self._hide_earlier_changes(request, record, name, outcome.time_ms)
         await self._status.wait_for_propagation(outcome.entry_index, deadline_ns)
         return outcome, info
 
-    async def _hide_earlier_changes(self, request: Request, record: DatabaseRecord, name: str) -> None:
+    async def _hide_earlier_changes(
+        self, request: Request, record: DatabaseRecord, name: str, renamed_ms: int = 0
+    ) -> None:
         """If the cluster has users, hide the changes made so far from users who may not read the old `name`."""
         if request.caller is not None and self._node.level >= Feature.HISTORY:
-            await self._end_name(request, record, name)
+            await self._end_name(request, record, name, renamed_ms)
 
     async def _wait_until_name_retired(self, name: str, to: str, deadline_ns: int) -> DatabaseRecord:
         """Wait until no node can serve the database under its old name. Return the record of the new name."""

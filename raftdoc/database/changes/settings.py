@@ -69,12 +69,12 @@ class ChangeLogSettings:
         command = commands.set_changes(ChangesAction.HOLD)
         return (await self._write_to_groups(request, database, (record.group, *record.parts), command))[0]
 
-    async def end_name(self, request: Request, record: DatabaseRecord, name: str) -> None:
+    async def end_name(self, request: Request, record: DatabaseRecord, name: str, renamed_ms: int) -> None:
         """For a rename, record that the retained changes were written under the old `name`: see `former_names`."""
         info = await self.get_info(request.subrequest(), record.name)
         if info is None or info.is_on or info.hold:
             groups = record.group, *record.parts, *_list_retired_shards(record)
-            await self._write_to_groups(request, record.name, groups, end_name(name))
+            await self._write_to_groups(request, record.name, groups, end_name(name, renamed_ms))
 
     async def _write_to_groups(
         self, request: Request, database: str, groups: Sequence[GroupId], command: bytes

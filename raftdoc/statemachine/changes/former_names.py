@@ -23,6 +23,8 @@ class FormerName(NamedTuple):
     """The change log position up to which the database had the name."""
     time_ms: int
     """The log time at that position."""
+    renamed_ms: int = 0
+    """The catalog's log time of the rename, or 0 if the mark was made before it."""
 
 
 NO_FORMER_NAME: Final = FormerName("", 0, 0)
@@ -30,12 +32,15 @@ NO_FORMER_NAME: Final = FormerName("", 0, 0)
 
 def decode_former_names(stored: bytes | None) -> list[FormerName]:
     """Return the names in a META record, oldest first."""
-    return [] if stored is None else [*map(FormerName._make, msgpack.unpackb(stored))]
+    return [] if stored is None else [FormerName(*each) for each in msgpack.unpackb(stored)]
 
 
 def add_former_name(stored: bytes | None, added: FormerName) -> bytes:
     """Return a META record with one more name."""
-    names = [*[each for each in decode_former_names(stored) if each.name != added.name], added]
+    names = decode_former_names(stored)
+    # The retry of a finished rename must not hide what has been written under the new name.
+    if not any(each.name == added.name and 0 < added.renamed_ms <= each.renamed_ms for each in names):
+        names = [*[each for each in names if each.name != added.name], added]
     if len(names) > FORMER_NAMES_MAX:
         names[:2] = [names[1]._replace(name="")]
     record: bytes = msgpack.packb(names)

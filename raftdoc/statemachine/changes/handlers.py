@@ -52,7 +52,7 @@ def set_changes(target: DatabaseSlice, command: Command) -> Outcome:
         return Outcome(OK, time_ms=time_ms)
     if command.action == ChangesAction.END_NAME:
         staged, key = target.staged, target.staged.keys.meta_key(FORMER_NAMES_META_NAME)
-        ended = FormerName(command.database, entry_end_position(staged.index), staged.time_ms)
+        ended = FormerName(command.database, entry_end_position(staged.index), staged.time_ms, command.renamed_ms)
         staged.put_meta(key, add_former_name(staged.get(key), ended))
         return Outcome(OK, time_ms=staged.time_ms)
     with_history = command.with_history

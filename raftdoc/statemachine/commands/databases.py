@@ -65,9 +65,10 @@ def set_changes(
     return encode(Op.SET_CHANGES, idempotency, int(action), old, keep_ms, *optional_field(history), needs=needs)
 
 
-def end_name(database: str) -> bytes:
+def end_name(database: str, renamed_ms: int) -> bytes:
     """Mark the changes so far as written under this name of the database: see `changes.former_names`. Outcome: ok."""
-    return encode(Op.SET_CHANGES, None, int(ChangesAction.END_NAME), None, None, None, database, needs=Feature.HISTORY)
+    action = int(ChangesAction.END_NAME)
+    return encode(Op.SET_CHANGES, None, action, None, None, None, database, renamed_ms, needs=Feature.HISTORY)
 
 
 def begin_restore(above: Index, *, idempotency: Idempotency | None = None) -> bytes:

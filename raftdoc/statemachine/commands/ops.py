@@ -258,7 +258,7 @@ class Op(IntEnum):
     """`clock_ms` is the leader's wall clock."""
     SET_COLLECTION = OpSpec(39, "collection changes", _SCHEMA_CHANGE_TRAITS, collections=_single_collection)
     """`changes` is JSON with sorted keys."""
-    SET_CHANGES = OpSpec(40, "action with_old keep_ms with_history database", defaults=(None, None))
+    SET_CHANGES = OpSpec(40, "action with_old keep_ms with_history database renamed_ms", defaults=(None, None, 0))
     """A setting that is nil stays unchanged."""
     BEGIN_RESTORE = OpSpec(41, "above")
     SERVE = OpSpec(42, "first_hash last_hash")
