@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from itertools import count, product
 from typing import Any
 
 import orjson
@@ -12,6 +13,8 @@ import pytest_asyncio
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.database.transaction_snapshots import TransactionSnapshots
 from raftdoc.database.transactions.coordinator import TwoPhaseCoordinator
+from raftdoc.routing.router import Router
+from raftdoc.statemachine.commands import Op, op_of
 from tests.database.world import InProcessCluster
 
 from .conftest import SMALL, Api
@@ -287,6 +290,41 @@ async def test_first_get_that_a_write_overtakes_gets_a_later_snapshot(
     assert found.json() == {"_id": "a", "n": 1}
     again = await shop("POST", f"{ACCOUNTS}/query", {"at": found["Raftdoc-Snapshot"]})
     assert again.json()["documents"] == [found.json()]
+
+
+@pytest.mark.parametrize("has_token", [False, True])
+async def test_snapshot_in_the_middle_of_a_rename_does_not_stall_a_query(
+    world: InProcessCluster, shop: Api, connect: Any, monkeypatch: pytest.MonkeyPatch, has_token: bool
+) -> None:
+    collections, ids = "/v1/dbs/wide/collections", "abcdefghijkl"
+    await shop("PUT", "/v1/dbs/wide", {"parts": 4})
+    for name, id in product(["old", "new"], ids):
+        await shop("PUT", f"{collections}/{name}/docs/{id}", {"from": name})
+    await shop("POST", "/v1/dbs/wide/snapshots", {})
+    shards, write = world.database("n1").record_of("wide").parts, Router.write
+    is_delayed, may_finish, align_numbers = asyncio.Event(), asyncio.Event(), count()
+
+    async def delay_last_round(router: Router, group: int, command: bytes, *arguments: Any, **options: Any) -> Any:
+        if op_of(command) == Op.ALIGN and next(align_numbers) >= 2 * len(shards) and group in shards[2:]:
+            is_delayed.set()
+            await may_finish.wait()
+        return await write(router, group, command, *arguments, **options)
+
+    monkeypatch.setattr(Router, "write", delay_last_round)
+    body = orjson.dumps({"to": "old", "drop_target": True})
+    renaming = asyncio.ensure_future(
+        (await connect()).call("POST", f"{collections}/new/rename", body, Content_Type="application/json")
+    )
+    await is_delayed.wait()
+    await shop("GET", "/v1/dbs/wide")
+    at = {"at": (await shop("POST", "/v1/dbs/wide/snapshots", {})).json()["at"]} if has_token else {}
+    asyncio.get_running_loop().call_later(0.2, may_finish.set)
+    found = await shop("POST", f"{collections}/old/query", at, prefer="read-set, snapshot")
+    if has_token:
+        assert (found.status, found.json()["code"]) == (410, "compacted")
+    else:
+        assert [each["from"] for each in found.json()["documents"]] == ["new"] * len(ids)
+    assert (await renaming).status < 300
 
 
 async def test_pending_duplicate_of_a_value_in_another_shard_fails_the_read(shop: Api) -> None:

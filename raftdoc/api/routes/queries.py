@@ -131,6 +131,7 @@ def _declare_query_operation(
         responses=(
             ResponseSpec(200, "The result.", answer, media=RESULT_MEDIA_TYPES if streams else (JSON,), line="PageLine"),
         ),
+        errors=(410,),
     )
 
 
@@ -424,7 +425,7 @@ class QueryRoutes(Resource):
                 200, "The result; nothing if it was written.", "Page", media=RESULT_MEDIA_TYPES, line="PageLine"
             ),
         ),
-        errors=(422, 507),
+        errors=(410, 422, 507),
     )
     def aggregate_documents(self, call: Call) -> HandlerResult:
         database, collection = validate_namespace(call.parameters)

@@ -61,6 +61,7 @@ async def read_and_compare(
             # whenever a prepared transaction has locked a matching document.
             with suppress(Compacted):
                 return await _read_in_snapshot(call, known, read)
+            call.snapshot_header = ""
 
     async def report(result: T | None) -> None:
         snapshot, checks = known, checks_of(result) if known else None

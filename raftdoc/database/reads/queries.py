@@ -355,6 +355,8 @@ class QueryRunner:
             check_position_visible(request, database, replica, entry_end_position(index))
             draft, commits = self.earlier_states.create_draft(replica, index, wanted), []
         try:
+            if not isinstance(at, RecentSnapshot | PastTime) and draft.is_renaming_to(wanted):
+                raise Compacted(0, 0, "a collection was being renamed at the snapshot")
             if old is None and select_old is not None:
                 old = await self.run_in_thread(select_old)
             await self._rewind(draft, index, wanted, old)
