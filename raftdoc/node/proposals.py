@@ -55,6 +55,8 @@ from raftdoc.statemachine.transactions.locks import BUSY
 _DEADLINE_OF: Final = attrgetter("deadline_ns")
 BLOCKED_MAX: Final = PROPOSALS_WAITING_MAX // 2
 """The limit on commands that wait for locked documents. The rest of the queue is reserved for unblocked commands."""
+FOLLOWED_COMMIT_BYTES_MAX: Final = 32 * 1024
+"""Blocked commands follow only a commit up to this size into the log. Decoding a larger one would delay the cycle."""
 
 
 class QueuedCommandInfo(NamedTuple):
@@ -250,7 +252,8 @@ class ProposalQueue:
         The first kind can go into the log right after these commits. If they waited until the locks are released, they
         would need a log entry of their own, and the next lock owner would have to wait for that entry.
         """
-        committing = {each.ticket for each in taken if each.ticket and each.read_footprint().is_commit}
+        short = [each for each in taken if each.ticket and len(each.command) <= FOLLOWED_COMMIT_BYTES_MAX]
+        committing = {each.ticket for each in short if each.read_footprint().is_commit}
         if not committing:
             return [], blocked
         following, waiting = list[Proposal](), list[Proposal]()

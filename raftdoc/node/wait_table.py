@@ -245,7 +245,15 @@ class WaitTable:
             return
         for document in (*freed, *sorted({(collection, b"") for collection, _ in freed})):
             # Try each waiting lock until one is granted, because the first may still be waiting for another document.
-            any(hold.grant_if_first() for hold in self.lines.get(document, ()) if not hold.is_granted)
+            any(hold.grant_if_first() for hold in self._find_candidates(document))
+
+    def _find_candidates(self, document: DocumentKey) -> Iterable[Hold]:
+        """Return the waiting locks on a document, except those that its present holder is sure to block."""
+        line = self.lines.get(document, ())
+        if not line or not line[0].is_granted or line[0].admits_open:
+            return (hold for hold in line if not hold.is_granted)
+        exempt = {line[0].ticket, *line[0].yields_to}
+        return [hold for hold in line if hold.ticket in exempt and not hold.is_granted]
 
     def find_ahead(self, hold: Hold, documents: Sequence[DocumentKey], *, before: Age) -> Iterator[Hold]:
         """Yield the locks that conflict with `hold` on `documents`, and are either granted or older than `before`."""

@@ -62,17 +62,19 @@ class DocumentReservation:
         await self._waits.wait(self._get_writer(), self.request, {group: documents})
 
     async def wait_for_transaction(self, group: GroupId, id_key: bytes) -> bool:
-        """If a transaction has locked a document, wait for it to end, and return True. Raises like `Waits.wait`.
+        """If a transaction has locked a document, wait for a limited time. Return True if the transaction has ended.
 
         The caller must then repeat its search. A command sent right away would wait just as long, and would then
         probably fail, because the transaction has changed the document. This method keeps no lock, so all updates that
         have waited for the transaction can commit together.
         """
-        if not self._waits.is_held_by_transaction(group, (self._collection, id_key)):
+        document = self._collection, id_key
+        if not self._waits.is_held_by_transaction(group, document):
             return False
-        await self.reserve(group, [id_key])
+        self._waits.free_slot(self.request)
+        has_ended = await self._waits.take(self._get_writer(), {group: [document]}, self.request.deadline_ns)
         self.release()
-        return True
+        return has_ended
 
     async def reserve_collection(self, groups: Sequence[GroupId]) -> None:
         """Wait for an advisory lock on the whole collection in each group. Give up silently if the queue stalls."""

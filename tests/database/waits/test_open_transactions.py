@@ -237,7 +237,7 @@ async def test_updates_whose_match_a_transaction_moves_send_no_command_that_fail
         await mover.write("a", 0)
         await mover.write("b", 1)
         views = [asyncio.ensure_future(shop.connect().send(update="stock", updates=[update])) for _ in range(4)]
-        await let_pass(3 * LEASE_S)
+        await let_pass(LEASE_S)
         await mover.commit()
         assert [each["n"] for each in await asyncio.gather(*views)] == [1] * 4
         found = await shop.connect().send(find="stock", filter={"views": 4})
