@@ -50,7 +50,7 @@ class DatabaseTemplate:
         # Copy the change log's settings only if the log is permanently on (`always`). Otherwise it is on only
         # temporarily, because a migration ran a transaction.
         if (changes := self._info.get("changes")) and changes["always"]:
-            database.keep_changes(changes["keep"], old=changes["old"])
+            database.keep_changes(changes["keep"], old=changes["old"], history=changes.get("history"))
         if quota := self._info.get("quota"):
             database.set_quota(**quota)
         return database

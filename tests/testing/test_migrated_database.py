@@ -48,7 +48,7 @@ def up(db):
     db["texts"].create_index({"place": "2dsphere"})
     db["texts"].create_search_index(["body"], synonyms={"words": "words"})
     db["texts"].create_vector_index("embedding", dimensions=3)
-    db.keep_changes("2d", old=True)
+    db.keep_changes("2d", history=True)
     db.set_quota(bytes=10**9)
 """
 
@@ -80,7 +80,11 @@ async def test_async_fixture_is_migrated(raftdoc_async_migrated_database: AsyncD
 def describe(database: Database) -> bytes:
     """Return the contents as JSON, in which the types of numbers and the order of fields count."""
     info, exact = database.info(), database.with_options(exact=True)
-    found: list[Any] = [len(info.get("parts", ())), info["quota"], info["changes"]["keep"], info["changes"]["old"]]
+    found: list[Any] = [
+        len(info.get("parts", ())),
+        info["quota"],
+        *map(info["changes"].get, ["keep", "old", "history"]),
+    ]
     for each in database.collections():
         indexes = [] if "view_on" in each.options else exact[each.name].indexes()
         found += [each.name, sorted(each.options.items()), exact[each.name].find().to_list()]
