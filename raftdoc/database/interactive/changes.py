@@ -38,7 +38,7 @@ thousand times.
 PRECOMPUTED_BYTES_MAX: Final = 1 * KIB
 """An update of one document up to this size buffers the new document, so no replica parses the update."""
 PRECOMPUTED_WRITES_MAX: Final = 1000
-"""After this many writes, updates are buffered instead of new documents, to keep the commit small."""
+"""A transaction with this many writes buffers each update instead of its resulting document, for a small commit."""
 
 
 class BufferedStatement(FrozenRecord, frozen=True):

@@ -52,7 +52,7 @@ BATCH_BYTES_MAX: Final = 8 * LARGE_DOCUMENT_BYTES
 The statements' filters are evaluated on these documents on the event loop, which takes about 1 ms at this size.
 """
 CHUNK_WRITES: Final = 500
-"""A statement's writes are buffered and tried in chunks of this size, yielding to the loop in between."""
+"""A statement's writes are validated and buffered in chunks of this size, yielding to the event loop in between."""
 STATEMENTS_PER_CONFLICT_CHECK: Final = 256
 """A command checks for conflicts after this many statements, and at its end.
 

@@ -53,12 +53,12 @@ class PastReads:
     async def open_draft(
         self, request: Request, replica: Replica, time: int, wanted: WantedDocuments
     ) -> tuple[Draft, OldDocuments]:
-        """Return a private, writable view of a replica, and the old documents that take the view back to `time`.
+        """Return a private, writable view of a replica, and the document versions needed to rewind it to `time`.
 
         The replica must have passed a read barrier.
 
         Raises:
-            Compacted: that state cannot be reconstructed.
+            Compacted: the state at `time` cannot be reconstructed.
         """
         machine, found = database_machine(replica), OldDocumentCollector()
         role, collections, spread = machine.shard_role, dict.fromkeys(wanted, NO_COLLECTION), {}

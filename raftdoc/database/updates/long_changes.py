@@ -197,8 +197,8 @@ class _PrecomputedChange:
         except (NotFound, PreconditionFailed):
             if step is self.change:
                 raise
-            # Either a concurrent write intervened, which is not recorded under the key, or this is the replayed result
-            # of a first attempt.
+            # Retry in both possible cases. If a concurrent write changed the document, this failure was not recorded
+            # under the idempotency key. If it is the recorded result of an earlier attempt, the retry reports it.
             raise LostRace from None
 
 

@@ -314,9 +314,10 @@ def _progress_of(answer: FilterUpdateResult | BaseException | None) -> ResumeSta
 def combine_update_results(
     answers: Sequence[FilterUpdateResult | BaseException | None], key: Idempotency | None, *, is_rest: bool = False
 ) -> FilterUpdateResult:
-    """Combine the results of all shards. `key` is the request's key. `is_rest` means that retired shards did a part.
+    """Combine the results of all shards. A None in `answers` marks a shard that was not sent the request.
 
-    None stands for a shard that was not asked.
+    `key` is the idempotency key. `is_rest` means that some documents were processed before a split, so it is not an
+    error if the change is rejected for all remaining ones.
 
     Raises:
         RaftdocError: the change was rejected for all documents, or a shard failed to do its share. If another shard has

@@ -50,7 +50,8 @@ def record_unordered(log: ChangeLog, first_ms: int, last_ms: int) -> ChangeLog:
 def find_logged_ms(log: ChangeLog, commit_ms: int) -> int:
     """Return a log time by which this shard had logged its part of every transaction committed up to `commit_ms`.
 
-    This needs history, and does not cover the transactions that the shard has not finished yet.
+    The result is valid only if `log.keeps_history`, because only then are late commits recorded. It does not cover the
+    transactions that the shard has not finished yet.
     """
     return max([commit_ms + FINISH_LAG_MS, *[logged_ms for first_ms, logged_ms in log.late if first_ms <= commit_ms]])
 

@@ -213,7 +213,7 @@ def _list_lacking_bindings(
             uses[step[1]] = IdUse(route.place)
     lacking: dict[bytes, int | None] = {}
     for id_key, use in uses.items():
-        # A command with several steps may delete a document and create it again.
+        # An existing document needs no binding check, unless several steps may delete it and create it again.
         if (use.place is not None and len(steps) > 1) or target.staged.get(collection.prefix + id_key) is None:
             lacking |= _find_lacking_binding(target, collection, route, id_key, use)
     return lacking

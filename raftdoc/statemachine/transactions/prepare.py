@@ -249,7 +249,10 @@ def _store_prepared(
     named: Iterable[DocumentRef],
     written: Sequence[DocumentWrite],
 ) -> None:
-    """Lock the documents that a transaction checks, names or writes, and store its record with those locks."""
+    """Lock the documents that a transaction checks or writes, and store its record with those locks.
+
+    `named` lists the targets of its write steps, which are locked even if a step has changed nothing.
+    """
     staged, checked = target.staged, [(name, id_key) for name, kind, id_key in checks if kind != SINCE_CHECK]
     locks = dict.fromkeys([*checked, *named], DocumentLock((id,)))
     for revision, operation, name, id_key, document in written:

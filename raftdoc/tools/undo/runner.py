@@ -102,7 +102,8 @@ def undo(
     what was written later, and `undo` overwrites it.
 
     Raises:
-        InvalidUse: there is no selection, or it reaches past the history or across a drop. Nothing was written.
+        InvalidUse: none of `label`, `user` and `since` is given, the history does not cover the time range, or the
+            changes span the drop of a collection. Nothing was written then. Also raised if another undo interferes.
         UndoConflicts: there are conflicts, and `wins` is None.
     """
     since_ms, until_ms = (None if each is None else round(each.timestamp() * 1000) for each in (since, until))
