@@ -138,8 +138,10 @@ class Draft:
         self._log = log
         self._snapshot = snapshot
         self._target = begin(OverlaidSnapshot(snapshot, {}))
-        # Advance the log index, so that the draft's writes are later than everything stored.
         staged = self._target.staged
+        self.applied_index = staged.index
+        """The last entry in the state from which the draft was created."""
+        # Advance the log index, so that the draft's writes are later than everything stored.
         staged.index = Index(staged.index + 1)
         self.creates_collections = False
         """Whether the missing collections of a transaction are added first. A shard's writes cannot create them."""

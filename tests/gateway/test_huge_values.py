@@ -47,8 +47,7 @@ async def test_no_response_encodes_a_huge_value_in_one_call(orders: Any, monkeyp
     document, counts, encode = {"_id": 1, "value": HUGE, "arrays": [[NUMBERS]]}, [], bson.encode
     async with await orders.watch() as stream:
         await orders.insert_one(document)
-        for module in (pieces, documents):
-            monkeypatch.setattr(module, "PIECE_VALUES", PIECE_VALUES)
+        monkeypatch.setattr(pieces, "PIECE_VALUES", PIECE_VALUES)
         monkeypatch.setattr(encoding, "CHUNK_BYTES", PIECE_VALUES)
         monkeypatch.setattr(encoding, "SINGLE_ENCODE_BYTES_MAX", 2 * PIECE_VALUES)
         monkeypatch.setattr(bson, "encode", lambda value: counts.append(count_values(value)) or encode(value))

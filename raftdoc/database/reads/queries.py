@@ -370,7 +370,7 @@ class QueryRunner:
         # Safety: mark the reader as provisional only if the draft was rewound with the change log. A provisional reader
         # does not report the collection's epoch, which later pages and the merge of shard results need in order to
         # notice that the collection was replaced.
-        return draft.reader(is_provisional=old is None)
+        return draft.reader(is_provisional=old is None and draft.applied_index != index)
 
     async def _rewind(self, draft: Draft, index: Index, wanted: WantedDocuments, old: OldDocuments | None) -> None:
         """Restore the `old` documents in a draft. If `old` is None, rewind to `index` with the change log."""
