@@ -36,7 +36,7 @@ BUGS = (
     ),
     (
         "snapshot",
-        "illegal internal",
+        "G-single",
         InjectedBug(
             "a read by id that sees the present",
             "raftdoc.database.reads.pinned_snapshots",

@@ -324,6 +324,11 @@ class ChangeView:
         return self._log.first_time
 
     @property
+    def first_position_with_old(self) -> int | None:
+        """Every change above this position has its old document. None if old documents are not kept."""
+        return self._log.first_old
+
+    @property
     def first_history_position(self) -> int:
         """The position after which history is complete, so that every change can be looked up by its document."""
         return max(self._log.first, self._log.first_history)
