@@ -123,7 +123,7 @@ class DatabaseComponents:
         self.callers = callers = CallerResolver(directory, node.clock.wall_ms)
         self.router = router = Router(node, random, directory, leaders, callers)
         self.placements = placements = PlacementResolver(directory, router)
-        self.retries = retries = RoutingRetries(directory, router, placements)
+        self.retries = retries = RoutingRetries(directory, placements)
         self.issuer_keys = IssuerKeyFetcher(
             node, directory, router, self.background_tasks, platform.fetch_json, self.status.wait_for_propagation
         )

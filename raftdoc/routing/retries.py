@@ -8,8 +8,7 @@
     Moved (sharded)                the collection is distributed in another way     learn its distribution
     Moved (collection missing)     this is the first write to the collection        create the collection
 
-`run` handles the first three rows, and repeats the whole operation. `follow_redirects` handles the last two, and
-repeats only the step that addresses documents, because the earlier steps may have registered the idempotency key.
+`run` handles the first three rows, and repeats the whole operation. `database.writes.owners` handles the last two.
 Neither repeats anything that may have had an effect. Failures of nodes are no routing errors: `router` resends a
 command, and `dispatcher` tries another node.
 """
@@ -23,7 +22,6 @@ from raftdoc.errors import KeyExpired, Moved, NotFound, OnePartOnly, RaftdocErro
 from raftdoc.routing.directory import ClusterDirectory
 from raftdoc.routing.placement import PlacementResolver
 from raftdoc.routing.requests import Request
-from raftdoc.routing.router import Router
 from raftdoc.statemachine.catalog.records import DatabaseRecord
 
 P = ParamSpec("P")
@@ -35,9 +33,8 @@ ROUTING_ERRORS: Final = (NotFound, Resharded, Moved, OnePartOnly, KeyExpired)
 
 
 class RoutingRetries:
-    def __init__(self, directory: ClusterDirectory, router: Router, placements: PlacementResolver) -> None:
+    def __init__(self, directory: ClusterDirectory, placements: PlacementResolver) -> None:
         self._directory = directory
-        self._router = router
         self._placements = placements
 
     def run(
@@ -119,37 +116,3 @@ class RoutingRetries:
             return True
         now = self._directory.database_record(database)
         return known is not None and now is not None and now.group == known.group and now.layout > known.layout
-
-    async def follow_redirects(
-        self,
-        request: Request,
-        database: str,
-        collection: str,
-        attempt: Callable[[], Awaitable[T]],
-        create_collection: Callable[[], Awaitable[None]],
-        moved: Moved | None,
-    ) -> T:
-        """Run a step in a sharded database, and repeat it whenever a group reports that the documents are elsewhere.
-
-        `moved` is the rejection of an attempt that the caller has already made.
-
-        Raises:
-            DeadlineExceeded: the groups did not agree on the collection before the deadline.
-        """
-        redirect_count = 0
-        while True:
-            if moved is not None:
-                if redirect_count > 1:
-                    await self._router.back_off(redirect_count, request.deadline_ns, moved)
-                if moved.is_missing:
-                    await create_collection()
-                else:
-                    self._placements.update_distribution(database, collection, moved)
-            try:
-                return await attempt()
-            except Moved as error:
-                if error.outcome == "unknown":
-                    # Other groups have applied their share.
-                    raise
-                moved = error
-                redirect_count += 1

@@ -15,8 +15,7 @@ was divided, and rejects the key for any other collection.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Mapping, Sequence
-from functools import partial
+from collections.abc import Mapping, Sequence
 from graphlib import CycleError, TopologicalSorter
 from typing import Any, TypeVar
 
@@ -26,6 +25,7 @@ from raftdoc.database.bulks.kinds import Bulk
 from raftdoc.database.bulks.one_group import GroupBulks
 from raftdoc.database.statements.items import BulkResult, R
 from raftdoc.database.writes.bulk import choose_reported_error
+from raftdoc.database.writes.owners import Redirects
 from raftdoc.database.writes.predecessors import remainder_key
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId, id_key
@@ -120,68 +120,77 @@ class ShardedBulks:
             _NeedsTransactions: nothing was written.
             RaftdocError: every group failed.
         """
-        database, collection, mode = bulk.database, bulk.collection, bulk.mode
-
-        def write_share(subrequest: Request, positions: Sequence[int]) -> Awaitable[BulkResult[R]]:
-            return self._group.write(subrequest, bulk.select(positions))
-
-        async def write_share_after_sync(subrequest: Request, positions: Sequence[int]) -> BulkResult[R]:
+        redirects = Redirects(self._primary, request, bulk.database, bulk.collection, ids)
+        while True:
             try:
-                return await write_share(subrequest, positions)
+                return await self._write_to_groups(request, bulk, ids, bodies)
             except Moved as moved:
-                is_default = Distribution.from_moved(moved) == DEFAULT_DISTRIBUTION
-                if moved.is_missing or not is_default or moved.outcome == "unknown":
-                    raise
-                record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
-                if subrequest.shard not in record.parts:
-                    raise
-            # A shard that does not have a new `near` collection yet reports it as an ordinary one, which would mislead
-            # this node. So align the shards first.
-            with mark_errors_not_applied():
-                await self._primary.propagate_to_shards(record, request.deadline_ns)
-            return await write_share(subrequest, positions)
+                await redirects.follow(moved)
 
-        async def write_share_with_retry(subrequest: Request, positions: Sequence[int]) -> BulkResult[R]:
+    async def _write_to_groups(
+        self, request: Request, bulk: Bulk[Any, R], ids: Sequence[DocumentId], bodies: Sequence[bytes]
+    ) -> list[tuple[Sequence[int], BulkResult[R] | RaftdocError]]:
+        database, collection, mode = bulk.database, bulk.collection, bulk.mode
+        distribution = self._placements.distribution(database, collection)
+        pieces, routes = await self._divide(request, bulk, ids, distribution.shard_key)
+        if mode != BulkMode.UNORDERED and len(pieces) > 1:
+            # This can change between attempts, because the collection may have been recreated.
+            raise _NeedsTransactions
+        whole = MultiCommandRequest(len(pieces), len(ids), is_ordered=False) if len(pieces) > 1 else None
+        registering = request
+        if len(ids) > 1 and mode != BulkMode.ATOMIC and not distribution.is_whole:
+            # Safety: register even a fresh key, because only the state machine knows whether one command will be
+            # enough.
+            registering = request._replace(is_key_fresh=False)
+        record = await self._primary.register_key_for_shares(registering, database, collection, whole, distribution)
+        share = request._replace(idempotency=record.key_for_shares if record else request.idempotency, routes=routes)
+        subrequests = {group: share.for_shard(group) for group in pieces}
+        answers: dict[GroupId, BulkResult[R] | BaseException] = {}
+        for concurrent in _plan_shard_rounds(self._directory, collection, pieces, ids, bodies):
+            writes = [
+                self._write_share(request, subrequests[group], bulk.select(pieces[group]), ids) for group in concurrent
+            ]
+            answers.update(zip(concurrent, await asyncio.gather(*writes, return_exceptions=True), strict=True))
+        for subrequest in subrequests.values():
+            request.report.merge(subrequest.report)
+        return list(zip(pieces.values(), _raise_if_all_failed([answers[group] for group in pieces]), strict=True))
+
+    async def _write_share(
+        self, request: Request, subrequest: Request, share: Bulk[Any, R], ids: Sequence[DocumentId]
+    ) -> BulkResult[R]:
+        """Write one group's share of the bulk that has `ids`, and create the collection if the group lacks it."""
+        subrequest = subrequest.with_shard_span()
+        with subrequest.span or NO_SPAN:
             try:
-                return await write_share_after_sync(subrequest, positions)
+                return await self._write_after_alignment(subrequest, share)
             except Moved as moved:
                 if not moved.is_missing:
                     raise
-                # Retry only this share: the other shards may have the collection, and may have written theirs.
-                again = partial(write_share, subrequest, positions)
-                return await self._primary.run_following_redirects(request, database, collection, again, moved, ids=ids)
+                redirects = Redirects(self._primary, request, share.database, share.collection, ids)
+                await redirects.follow(moved)
+            # Retry only this share: the other shards may have the collection, and may have written theirs.
+            while True:
+                try:
+                    return await self._group.write(subrequest, share)
+                except Moved as moved:
+                    await redirects.follow(moved)
 
-        async def write_traced_share(subrequest: Request, positions: Sequence[int]) -> BulkResult[R]:
-            subrequest = subrequest.with_shard_span()
-            with subrequest.span or NO_SPAN:
-                return await write_share_with_retry(subrequest, positions)
-
-        async def write_to_groups() -> list[tuple[Sequence[int], BulkResult[R] | RaftdocError]]:
-            distribution = self._placements.distribution(database, collection)
-            pieces, routes = await self._divide(request, bulk, ids, distribution.shard_key)
-            if mode != BulkMode.UNORDERED and len(pieces) > 1:
-                # This can change between attempts, because the collection may have been recreated.
-                raise _NeedsTransactions
-            whole = MultiCommandRequest(len(pieces), len(ids), is_ordered=False) if len(pieces) > 1 else None
-            registering = request
-            if len(ids) > 1 and mode != BulkMode.ATOMIC and not distribution.is_whole:
-                # Safety: register even a fresh key, because only the state machine knows whether one command will be
-                # enough.
-                registering = request._replace(is_key_fresh=False)
-            record = await self._primary.register_key_for_shares(registering, database, collection, whole, distribution)
-            share = request._replace(
-                idempotency=record.key_for_shares if record else request.idempotency, routes=routes
-            )
-            subrequests = {group: share.for_shard(group) for group in pieces}
-            answers: dict[GroupId, BulkResult[R] | BaseException] = {}
-            for concurrent in _plan_shard_rounds(self._directory, collection, pieces, ids, bodies):
-                acts = [write_traced_share(subrequests[group], pieces[group]) for group in concurrent]
-                answers.update(zip(concurrent, await asyncio.gather(*acts, return_exceptions=True), strict=True))
-            for subrequest in subrequests.values():
-                request.report.merge(subrequest.report)
-            return list(zip(pieces.values(), _raise_if_all_failed([answers[group] for group in pieces]), strict=True))
-
-        return await self._primary.run_following_redirects(request, database, collection, write_to_groups, ids=ids)
+    async def _write_after_alignment(self, request: Request, share: Bulk[Any, R]) -> BulkResult[R]:
+        """Write a share. If its shard lags behind the primary shard's collections, align the shards first."""
+        try:
+            return await self._group.write(request, share)
+        except Moved as moved:
+            is_default = Distribution.from_moved(moved) == DEFAULT_DISTRIBUTION
+            if moved.is_missing or not is_default or moved.outcome == "unknown":
+                raise
+            record = await self._placements.fetch_record(share.database, deadline_ns=request.deadline_ns)
+            if request.shard not in record.parts:
+                raise
+        # A shard that does not have a new `near` collection yet reports it as an ordinary one, which would mislead
+        # this node.
+        with mark_errors_not_applied():
+            await self._primary.propagate_to_shards(record, request.deadline_ns)
+        return await self._group.write(request, share)
 
     async def _divide(
         self, request: Request, bulk: Bulk[Any, R], ids: Sequence[DocumentId], shard_key: str | None

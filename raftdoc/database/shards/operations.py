@@ -18,6 +18,7 @@ from raftdoc.database.descriptions import (
     has_succeeded,
 )
 from raftdoc.database.request_status import combine_shard_statuses, combine_split_statuses, progress_of_change
+from raftdoc.database.writes.owners import Redirects
 from raftdoc.database.writes.predecessors import build_layout_lookups, remainder_key
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId, id_key
@@ -52,13 +53,15 @@ class ShardedOperations:
     # Documents ------------------------------------------------------------------------------------
 
     async def get(self, request: Request, database: str, collection: str, id: DocumentId) -> StoredDocument | None:
-        async def get_from_owner() -> StoredDocument | None:
-            if (shard_key := self._placements.shard_key(database, collection)) is not None:
-                return await self._get_keyed(request, database, collection, shard_key, id)
-            owner = await self._placements.find(database, collection, id, deadline_ns=request.deadline_ns)
-            return await self._dispatcher.dispatch_to_group(owner.group, rpcs.GET, request, database, collection, id)
-
-        return await self._primary.run_following_redirects(request, database, collection, get_from_owner)
+        redirects = Redirects(self._primary, request, database, collection)
+        while True:
+            try:
+                if (shard_key := self._placements.shard_key(database, collection)) is not None:
+                    return await self._get_keyed(request, database, collection, shard_key, id)
+                group = (await self._placements.find(database, collection, id, deadline_ns=request.deadline_ns)).group
+                return await self._dispatcher.dispatch_to_group(group, rpcs.GET, request, database, collection, id)
+            except Moved as moved:
+                await redirects.follow(moved)
 
     async def _get_keyed(
         self, request: Request, database: str, collection: str, shard_key: str, id: DocumentId

@@ -10,7 +10,7 @@ A query that concerns one shard needs no merge: see `reads.sole_shard`.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager, closing, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -43,6 +43,7 @@ from raftdoc.database.shards.pending import (
 from raftdoc.database.snapshots.by_clock import ClockSnapshots
 from raftdoc.database.snapshots.coordinator import SnapshotCoordinator
 from raftdoc.database.updates.shard_search import ShardedSearch
+from raftdoc.database.writes.owners import Redirects
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document.tagged import date_value
 from raftdoc.document.value import JsonValue
@@ -170,11 +171,15 @@ class ShardedQueries:
         if max_time_ms is not None:
             end_ns = self._reads.now_ns() + max_time_ms * NS_PER_MS
             request = request._replace(deadline_ns=min(request.deadline_ns, end_ns))
-        run = partial(self._run, request, database, collection, work)
+        redirects = Redirects(self._primary, request, database, collection)
         try:
             if work.value.pending is not None:
-                return await self._run_with_pending(request, database, collection, run, work.value.pending)
-            return await self._primary.run_following_redirects(request, database, collection, run)
+                return await self._run_with_pending(request, database, collection, work, work.value.pending)
+            while True:
+                try:
+                    return await self._run(request, database, collection, work)
+                except Moved as moved:
+                    await redirects.follow(moved)
         except NotFound as error:
             if error.what == "database":
                 # Safety: clear the indexes. The error does not describe the states that were read, and their database
@@ -191,20 +196,15 @@ class ShardedQueries:
                 self._record_unqueried_groups(request, database, request.report.indexes[-1][0], [collection])
 
     async def _run_with_pending(
-        self,
-        request: Request,
-        database: str,
-        collection: str,
-        run: Callable[[ShardedPendingWrites], Awaitable[Any]],
-        pending: bytes,
+        self, request: Request, database: str, collection: str, work: PreparedRead[Any], pending: bytes
     ) -> Any:
-        attempt = 0
+        attempt, locator = 0, self._primary.locator
         while True:
             try:
-                locator = self._primary.locator
-                return await run(
-                    await divide_pending_writes(self._placements, locator, self._queries, request, database, pending)
+                shares = await divide_pending_writes(
+                    self._placements, locator, self._queries, request, database, pending
                 )
+                return await self._run(request, database, collection, work, shares)
             except Moved as moved:
                 # The error does not say which collection is distributed differently than expected, so refresh all of
                 # them.
@@ -473,20 +473,19 @@ class ShardedQueries:
     ) -> Sequence[ShardResponse]:
         """Return the documents of a collection for a join. A missing collection counts as empty."""
         database = outer.database
-
-        async def fetch_shares() -> Sequence[ShardResponse]:
-            if not self._is_name_unchanged(database, outer.first_group):
-                # On this error, the dispatcher restarts the whole query if another database now has the name.
-                raise NotFound("database", database)
-            reading = self._prepare_read(database, collection, shared, outer.spill, outer.pending)
-            terms = split_query(shared, reading.shards).first
-            if request.report.scatter is None:
-                request.record_scatter(collection, len(terms), len(reading.groups), reading.distribution)
-            answers = await self._query_shards(request, reading, terms)
-            return list(answers.values())
-
+        redirects = Redirects(self._primary, request, database, collection)
         with suppress_missing("collection"):
-            return await self._primary.run_following_redirects(request, database, collection, fetch_shares)
+            while self._is_name_unchanged(database, outer.first_group):
+                try:
+                    reading = self._prepare_read(database, collection, shared, outer.spill, outer.pending)
+                    terms = split_query(shared, reading.shards).first
+                    if request.report.scatter is None:
+                        request.record_scatter(collection, len(terms), len(reading.groups), reading.distribution)
+                    return [*(await self._query_shards(request, reading, terms)).values()]
+                except Moved as moved:
+                    await redirects.follow(moved)
+            # On this error, the dispatcher restarts the whole query if another database now has the name.
+            raise NotFound("database", database)
         return []
 
     async def _query_shards(

@@ -1,8 +1,9 @@
 """Applies a statement to the documents that it has found, giving their new versions and its result. No I/O.
 
-The callers differ only in what they do with the new versions. A plain write proposes them, on condition that the
-documents are unchanged. A driver's transaction buffers them on the node. For a transaction over HTTP, they are returned
-to the client, which adds them to the transaction's writes.
+A driver's transaction buffers the new versions on the node. For a transaction over HTTP, they are returned to the
+client, which adds them to the transaction's writes. A plain write needs no such result before its commit. It proposes
+the update itself, or else the result of `UpdatePlan.compute_effect` on condition that the document is unchanged, and
+takes its result from the outcome, as a retry would.
 """
 
 from __future__ import annotations

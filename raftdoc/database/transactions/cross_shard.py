@@ -47,6 +47,7 @@ from raftdoc.database.transactions.moves import DocumentMover
 from raftdoc.database.transactions.permits import keys_to_claim_in_advance
 from raftdoc.database.waits.turns import CommitTurn, TransactionTurns
 from raftdoc.database.writes.locator import LocatedIds, expose_inserted_fields
+from raftdoc.database.writes.owners import Redirects
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId
 from raftdoc.document.shard_hash import hash_of, shard_of
@@ -488,17 +489,17 @@ class CrossShardTransactions:
         items = [item for name, item in writes if name == collection]
         checked = [check[1] for name, id, check in checks if name == collection and id is not None]
         byte_count = sum([item.byte_count for item in items])
-
-        async def locate() -> LocatedIds | None:
-            if (shard_key := self._placements.shard_key(database, collection)) is None:
-                return None
-            if places is not None:
-                return await self._primary.locator.locate_seen(request, database, collection, shard_key, places)
-            steps = (expose_inserted_fields(item.step, item.change) for item in items)
-            uses = await self._queries.run_in_thread_if_large(byte_count, list_id_uses, shard_key, steps, checked)
-            return await self._primary.locator.locate_writes(request, database, collection, shard_key, uses)
-
-        return await self._primary.run_following_redirects(request, database, collection, locate)
+        redirects, locator = Redirects(self._primary, request, database, collection), self._primary.locator
+        while (shard_key := self._placements.shard_key(database, collection)) is not None:
+            try:
+                if places is not None:
+                    return await locator.locate_seen(request, database, collection, shard_key, places)
+                steps = (expose_inserted_fields(item.step, item.change) for item in items)
+                uses = await self._queries.run_in_thread_if_large(byte_count, list_id_uses, shard_key, steps, checked)
+                return await locator.locate_writes(request, database, collection, shard_key, uses)
+            except Moved as moved:
+                await redirects.follow(moved)
+        return None
 
     async def _refresh_distributions(
         self,

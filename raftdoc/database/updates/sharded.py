@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -27,8 +27,9 @@ from raftdoc.database.updates.keyed import (
 )
 from raftdoc.database.updates.rpcs import CHANGE_BY_FILTER
 from raftdoc.database.writes.bulk import choose_reported_error
+from raftdoc.database.writes.owners import OWNER_ERRORS, OwnerSearch, Redirects
 from raftdoc.database.writes.primary_shard import PrimaryShard
-from raftdoc.document import id_key
+from raftdoc.document import DocumentId, id_key
 from raftdoc.errors import (
     Conflict,
     InvalidQuery,
@@ -68,45 +69,52 @@ class ShardedUpdates:
         Raises:
             OnePartOnly: the change is for one document without an id, and the collection spans several groups.
         """
-
-        def send(group: GroupId) -> Awaitable[FilterUpdateResult]:
-            return self._dispatcher.dispatch_to_group(group, CHANGE_BY_FILTER, request, database, collection, spec)
-
-        id = spec.single_target_id
-        send_keyed = partial(self._change_keyed, request, database, collection, spec)
-        if id is not None:
-            return await self._primary.write(request, database, collection, [id], send, send_keyed)
+        if (id := spec.single_target_id) is not None:
+            return await self._change_in_owner(request, database, collection, spec, (id,))
         if self._is_keyed_change(database, collection, spec):
             try:
-                return await self._primary.write(request, database, collection, (), send, send_keyed)
+                return await self._change_in_owner(request, database, collection, spec, ())
             except OnePartOnly:
                 # The collection has been recreated with another distribution.
                 if not spec.multi or self._is_keyed_change(database, collection, spec):
                     raise
-        if spec.multi and not spec.atomic:
-            return await self._primary.run_following_redirects(
-                request,
-                database,
-                collection,
-                lambda: self._change_many(request, database, collection, spec),
-            )
-        return await self._change_on_primary(request, database, collection, spec)
+        if not spec.multi or spec.atomic:
+            return await self._change_on_primary(request, database, collection, spec)
+        redirects = Redirects(self._primary, request, database, collection)
+        while True:
+            try:
+                return await self._change_many(request, database, collection, spec)
+            except Moved as moved:
+                await redirects.follow(moved)
+
+    async def _change_in_owner(
+        self, request: Request, database: str, collection: str, spec: UpdateSpec, ids: Sequence[DocumentId]
+    ) -> FilterUpdateResult:
+        """Run a change in the one group that its id or its value of the shard key leads to."""
+        search = OwnerSearch(self._primary, request, database, collection, ids)
+        owner = await search.find(None)
+        while True:
+            try:
+                routed, sent = request, spec
+                if isinstance(owner, str):
+                    owner, route, sent = await self._route_by_key(request, database, collection, spec, owner)
+                    routed = request._replace(routes=(route,))
+                return await self._dispatcher.dispatch_to_group(
+                    owner, CHANGE_BY_FILTER, routed, database, collection, sent
+                )
+            except OWNER_ERRORS as error:
+                owner = await search.find(error)
 
     def _is_keyed_change(self, database: str, collection: str, spec: UpdateSpec) -> bool:
         return is_keyed_change(spec, self._placements.shard_key(database, collection))
 
-    async def _change_keyed(
+    async def _route_by_key(
         self, request: Request, database: str, collection: str, spec: UpdateSpec, shard_key: str
-    ) -> FilterUpdateResult:
-        """Run a change in the shard of its value or else of its id, as if that were an unsharded database."""
+    ) -> tuple[GroupId, Route, UpdateSpec]:
+        """Return the shard of a change's value or else of its id, the route to it, and the change to send there."""
         # The following statements may be for other shards.
         alone = spec._replace(following=()) if spec.following else spec
         id, locator = spec.single_target_id, self._primary.locator
-
-        def send(group: GroupId, route: Route) -> Awaitable[FilterUpdateResult]:
-            routed = request._replace(routes=(route,))
-            return self._dispatcher.dispatch_to_group(group, CHANGE_BY_FILTER, routed, database, collection, alone)
-
         if (place := find_filter_place(spec, shard_key)) is not None:
             if spec.multi and id is None and request.has_fresh_key:
                 # Safety: register even a fresh key. In a recreated collection, a retry might go to all shards.
@@ -116,12 +124,12 @@ class ShardedUpdates:
                 # A retry may choose a different id here. That is safe, because the outcome that is stored under the
                 # idempotency key returns the id of the first attempt.
                 alone = alone._replace(new_id=locator.choose_id(database, place, spec.new_id))
-            return await send(group, Route(collection, shard_key, {}, place=place))
+            return group, Route(collection, shard_key, {}, place=place), alone
         if id is None:
             raise OnePartOnly(f"the filter does not name one value of the shard key {shard_key}")
         use = find_id_use(spec, shard_key)
         record = await locator.get_record(request, database)
-        return await send(*await locator.locate_write(request, record, collection, shard_key, id_key(id), use))
+        return *await locator.locate_write(request, record, collection, shard_key, id_key(id), use), alone
 
     async def _change_many(
         self, request: Request, database: str, collection: str, spec: UpdateSpec

@@ -12,7 +12,7 @@ import logging
 from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
 from raftdoc.cluster.services import NodeServices
@@ -61,8 +61,6 @@ from raftdoc.transport.tasks import ensure_task
 
 log = logging.getLogger("raftdoc.database")
 
-T = TypeVar("T")
-
 REOPEN_TIMEOUT_MS: Final = 1000
 """How long a request that failed to drop a collection keeps trying to reopen it."""
 CAPPING_COPY_PREFIX: Final = "tmp-capped-"
@@ -86,112 +84,20 @@ class KeyRecord(NamedTuple):
 class PrimaryShard:
     def __init__(self, services: NodeServices) -> None:
         self._now_ns = services.node.clock.now_ns
-        self._router = services.router
-        self._placements = services.placements
-        self._retries = services.retries
+        self.router = services.router
+        self.placements = services.placements
         self._dispatcher = services.dispatcher
         self.locator = DocumentLocator(services)
         self._locks: WeakValueDictionary[GroupId, asyncio.Lock] = WeakValueDictionary()
 
-    def run_following_redirects(
-        self,
-        request: Request,
-        database: str,
-        collection: str,
-        act: Callable[[], Awaitable[T]],
-        moved: Moved | None = None,
-        *,
-        ids: Sequence[DocumentId] = (),
-    ) -> Awaitable[T]:
-        """Run `act` with `RoutingRetries.follow_redirects`. `ids` are the ids of the documents that `act` writes.
-
-        Raises:
-            KeyExpired: see `_is_done_on_primary`.
-        """
-
-        async def create_unless_done() -> None:
-            if not await self._is_done_on_primary(request, database, collection, ids):
-                await self._create_collection(request, database, collection)
-
-        return self._retries.follow_redirects(request, database, collection, act, create_unless_done, moved)
-
-    async def write(
-        self,
-        request: Request,
-        database: str,
-        collection: str,
-        ids: Sequence[DocumentId],
-        send: Callable[[GroupId], Awaitable[T]],
-        send_keyed: Callable[[str], Awaitable[T]],
-        refusal: Moved | NotFound | None = None,
-    ) -> T:
-        """Have `send` run a single-document write in the group that has the document, or that has its outcome.
-
-        If the collection has a shard key, `send_keyed` is called with that, and chooses the shard itself. `refusal` is
-        the rejection of an attempt made before this call.
-
-        Raises:
-            KeyExpired: the key was used for an earlier collection of this name, and no group has an outcome for it.
-        """
-
-        async def send_to_owner() -> T:
-            if (shard_key := self._placements.shard_key(database, collection)) is not None:
-                return await send_keyed(shard_key)
-            placement = await self._placements.find(database, collection, *ids, deadline_ns=request.deadline_ns)
-            return await send(placement.group)
-
-        # An earlier collection with this name may have had the document in another group.
-        record = None if refusal is not None else await self.register_key(request, database, collection)
-        if record and not record.is_of_this_collection and (group := await self._find_executor(request, database)):
-            return await send(group)
-        try:
-            return await self._write_to_owner(request, database, collection, ids, send_to_owner, refusal)
-        except KeyExpired:
-            if (group := await self._find_executor(request, database)) is None:
-                raise
-        return await send(group)
-
-    async def _find_executor(self, request: Request, database: str) -> GroupId | None:
-        """Return the group that has the outcome of a single-document write, or None if no group has one."""
-        found = await self.find_outcomes(request, database)
-        return max(found, key=lambda group: has_executed(found[group]), default=None)
-
-    async def _write_to_owner(
-        self,
-        request: Request,
-        database: str,
-        collection: str,
-        ids: Sequence[DocumentId],
-        act: Callable[[], Awaitable[T]],
-        refusal: Moved | NotFound | None,
-    ) -> T:
-        if not isinstance(refusal, NotFound):
-            try:
-                return await self.run_following_redirects(request, database, collection, act, refusal, ids=ids)
-            except NotFound as error:
-                if error.what != "collection":
-                    raise
-                refusal = error
-        if not await self._is_done_on_primary(request, database, collection, ids):
-            if request.has_fresh_key and refusal.outcome == "not_applied":
-                await self._record_missing_collection(request, database)
-            raise refusal
-        try:
-            return await self.run_following_redirects(request, database, collection, act, ids=ids)
-        except NotFound as error:
-            if error.what != "collection":
-                raise
-            # A concurrent request has made this node forget again that the collection was stored in the primary shard.
-            raise KeyExpired(KEY_REUSED_MESSAGE) from error
-
-    async def _record_missing_collection(self, request: Request, database: str) -> None:
+    async def record_missing_collection(self, request: Request, database: str) -> None:
         """Record a fresh key's rejection in all groups, as a retry can reach any of them once the collection exists."""
         key = request.idempotency
         if key is None or request.required_collection is not None:
             return
-        record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
+        record = await self.placements.fetch_record(database, deadline_ns=request.deadline_ns)
         command = commands.record_rejection(COLLECTION_NOT_FOUND, idempotency=key)
-        send = partial(self._router.write, command=command, deadline_ns=request.deadline_ns, has_key=True)
+        send = partial(self.router.write, command=command, deadline_ns=request.deadline_ns, has_key=True)
         outcomes = await fan_out(map(send, (record.group, *record.parts)))
         if any(each.is_ok and not is_key_registration(each.data) for each in outcomes):
             # A concurrent attempt has found the collection.
@@ -243,7 +149,7 @@ class PrimaryShard:
             return None
         # Safety: look the record up first. What `refresh_collection` finds in this database must not be recorded in a
         # later one with the same name.
-        record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
+        record = await self.placements.fetch_record(database, deadline_ns=request.deadline_ns)
         info = await self.refresh_collection(request, database, collection, creates=False)
         distribution = DEFAULT_DISTRIBUTION if info is None else distribution_from_dict(info.options)
         if divided_by not in (None, distribution):
@@ -260,7 +166,7 @@ class PrimaryShard:
         if info is None and must_exist:
             await self.finish_drop(record, request.deadline_ns)
             command = commands.record_rejection(COLLECTION_NOT_FOUND, idempotency=key)
-        outcome = await self._router.write(record.group, command, request.deadline_ns, has_key=True)
+        outcome = await self.router.write(record.group, command, request.deadline_ns, has_key=True)
         if not outcome.is_ok:
             # Safety: no other shard will contribute an index. Without one in its token, a session could still read the
             # missing collection.
@@ -310,7 +216,7 @@ class PrimaryShard:
         self, shard: GroupId, key: Idempotency, request: Request, database: str
     ) -> Outcome | None:
         """Return a shard's own outcome for a request, or None if the primary shard decides."""
-        outcome = await self._router.write(
+        outcome = await self.router.write(
             shard, self._build_registration(request, 0, key), request.deadline_ns, has_key=True
         )
         if outcome.code in (KeyExpired.code, KeysFull.code):
@@ -331,7 +237,7 @@ class PrimaryShard:
         key = request.idempotency
         if key is None:
             return None
-        record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
+        record = await self.placements.fetch_record(database, deadline_ns=request.deadline_ns)
         own = self._dispatcher.internal_subrequest(request)
         group = record.group if shard is None else shard
         with suppress(KeyExpired), suppress_missing("request"):
@@ -348,21 +254,21 @@ class PrimaryShard:
         write.
 
         Raises:
-            KeyExpired: see `_is_done_on_primary`.
+            KeyExpired: see `is_done_on_primary`.
         """
-        record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
+        record = await self.placements.fetch_record(database, deadline_ns=request.deadline_ns)
         own = self._dispatcher.internal_subrequest(request)
         try:
             info = await self._dispatcher.dispatch_to_group(record.group, COLLECTION, own, database, collection)
         except NotFound as error:
             if error.what != "collection":
                 raise
-            self._placements.update_distribution(database, collection, Moved())
-            if (ids and await self._is_done_on_primary(request, database, collection, ids)) or not creates:
+            self.placements.update_distribution(database, collection, Moved())
+            if (ids and await self.is_done_on_primary(request, database, collection, ids)) or not creates:
                 return None
-            await self._create_collection(request, database, collection)
+            await self.create_collection(request, database, collection)
             return await self.refresh_collection(request, database, collection, creates=True, ids=ids)
-        self._placements.update_distribution(database, collection, distribution_from_dict(info.options).to_moved())
+        self.placements.update_distribution(database, collection, distribution_from_dict(info.options).to_moved())
         return info
 
     async def refresh_collections(
@@ -377,9 +283,9 @@ class PrimaryShard:
             for name in names[start : start + CONCURRENT_CREATES_MAX]:
                 if await self.refresh_collection(request, database, name, creates=False) is not None or not ids[name]:
                     continue
-                if not await self._is_done_on_primary(request, database, name, ids[name]) and name in created:
+                if not await self.is_done_on_primary(request, database, name, ids[name]) and name in created:
                     new.append(name)
-            await fan_out(self._create_collection(request, database, name) for name in new)
+            await fan_out(self.create_collection(request, database, name) for name in new)
             await fan_out(self.refresh_collection(request, database, name, creates=True, ids=ids[name]) for name in new)
 
     async def prepare_bulk(
@@ -394,13 +300,13 @@ class PrimaryShard:
         info = await self.refresh_collection(request, database, collection, creates=False, ids=ids)
         if info is not None or not creates:
             return
-        record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
+        record = await self.placements.fetch_record(database, deadline_ns=request.deadline_ns)
         groups = (record.group, *record.parts) if request.has_fresh_key else (record.group,)
         if not any(await fan_out(self.get_key_status(request, database, group) for group in groups)):
-            await self._create_collection(request, database, collection)
+            await self.create_collection(request, database, collection)
             await self.refresh_collection(request, database, collection, creates=True, ids=ids)
 
-    async def _is_done_on_primary(
+    async def is_done_on_primary(
         self, request: Request, database: str, collection: str, ids: Sequence[DocumentId]
     ) -> bool:
         """Return whether the primary shard has already executed a write whose collection is now missing.
@@ -418,10 +324,10 @@ class PrimaryShard:
         on_primary = await self.get_key_status(request, database)
         if not _is_multi_group_key(on_primary):
             if has_executed(on_primary):
-                self._placements.update_distribution(database, collection, Moved(is_whole=True))
+                self.placements.update_distribution(database, collection, Moved(is_whole=True))
                 return True
-            record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
-            groups = {self._placements.document_placement(database, collection, id).group for id in ids}
+            record = await self.placements.fetch_record(database, deadline_ns=request.deadline_ns)
+            groups = {self.placements.document_placement(database, collection, id).group for id in ids}
             others = [shard for shard in record.parts if {shard} != groups]
             if not any(
                 map(has_executed, await fan_out(self.get_key_status(request, database, shard) for shard in others))
@@ -453,7 +359,7 @@ class PrimaryShard:
         await self.reject_if_applied_elsewhere(request, database, primary)
         on_primary = await self.get_key_status(request, database)
         if on_primary is not None and is_commit_decision(on_primary.outcome.data):
-            record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
+            record = await self.placements.fetch_record(database, deadline_ns=request.deadline_ns)
             await self.register_in_shards(record.parts, request, database)
 
     async def reject_if_already_applied(
@@ -494,17 +400,17 @@ class PrimaryShard:
         self, request: Request, database: str, skipped: GroupId | None = None
     ) -> dict[GroupId, RequestStatus]:
         """Return the status of a request's key in each current group that has recorded more than a registration."""
-        record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
+        record = await self.placements.fetch_record(database, deadline_ns=request.deadline_ns)
         groups = [group for group in (record.group, *record.parts) if group != skipped]
         found = zip(groups, await fan_out(self.get_key_status(request, database, at) for at in groups), strict=True)
         return {group: status for group, status in found if status and not is_key_registration(status.outcome.data)}
 
-    async def _create_collection(self, request: Request, database: str, collection: str) -> None:
+    async def create_collection(self, request: Request, database: str, collection: str) -> None:
         """Create a collection implicitly, for its first write."""
         deadline_ns = request.deadline_ns
-        record = await self._placements.fetch_record(database, deadline_ns=deadline_ns)
+        record = await self.placements.fetch_record(database, deadline_ns=deadline_ns)
         command = commands.create_collection(collection)
-        outcome = await self._router.write(record.group, command, deadline_ns, has_key=True, request=request)
+        outcome = await self.router.write(record.group, command, deadline_ns, has_key=True, request=request)
         if outcome.code == COLLECTION_NOT_FOUND and has_succeeded(await self.get_key_status(request, database)):
             # The request requires its collection. An earlier attempt was applied, so a 404 would be untrue.
             raise KeyExpired(KEY_REUSED_MESSAGE)
@@ -546,7 +452,7 @@ class PrimaryShard:
                 raise
             try:
                 if attempt:
-                    await self._router.back_off(attempt, request.deadline_ns, refusal)
+                    await self.router.back_off(attempt, request.deadline_ns, refusal)
                 await self.propagate_to_shards(record, request.deadline_ns)
             except RaftdocError as error:
                 await self._reopen_collections(record, collections)
@@ -567,7 +473,7 @@ class PrimaryShard:
         deadline_ns = self._now_ns() + REOPEN_TIMEOUT_MS * NS_PER_MS
         try:
             for name in collections:
-                await self._router.write(record.group, commands.set_collection(name, {}), deadline_ns, has_key=True)
+                await self.router.write(record.group, commands.set_collection(name, {}), deadline_ns, has_key=True)
         except (*TRANSIENT_ERRORS, NotFound) as error:
             log.debug("a collection is closed: the primary shard opens it later reason=%s", error)
 
@@ -606,7 +512,7 @@ class PrimaryShard:
                     if not await self._propagate_batch(record, deadline_ns):
                         return
                 except Resharded:
-                    newer = await self._placements.wait_for_split_record(record.name, record, deadline_ns)
+                    newer = await self.placements.wait_for_split_record(record.name, record, deadline_ns)
                     if newer.group != record.group:
                         raise NotFound("database", record.name) from None
                     record = newer
@@ -622,21 +528,19 @@ class PrimaryShard:
         if not collections:
             return False
         command = commands.align_collections(as_of, collections, epoch)
-        outcomes = await fan_out(
-            self._router.write(shard, command, deadline_ns, has_key=True) for shard in record.parts
-        )
+        outcomes = await fan_out(self.router.write(shard, command, deadline_ns, has_key=True) for shard in record.parts)
         for outcome in outcomes:
             if outcome.code != "outdated":
                 check_outcome(outcome, {"database": record.name})
         if all(outcome.is_ok for outcome in outcomes):
             # Otherwise another node has already aligned the shards with a later state of the primary shard.
             settled = commands.settle_collections(as_of, [name for name, _ in collections])
-            await self._router.write(record.group, settled, deadline_ns, has_key=True)
+            await self.router.write(record.group, settled, deadline_ns, has_key=True)
         return True
 
     async def get_unpropagated_here(self, request: Request, database: str, layout: int = 0) -> UnpropagatedCollections:
         assert request.shard is not None, database
-        replica = await self._router.read_barrier(request.shard, request.deadline_ns)
+        replica = await self.router.read_barrier(request.shard, request.deadline_ns)
         machine = database_machine(replica)
         if machine.split_participation.layout > layout:
             # Safety: the caller knows only the old shards, and would mark changes as settled that the current shards

@@ -12,6 +12,7 @@ from typing import TypeAlias
 
 from raftdoc.auth.permissions import add_write_guards, redact_outcome
 from raftdoc.database.chunk_access import ChunkAccess, limits_writes
+from raftdoc.database.writes.owners import OWNER_ERRORS, OwnerSearch
 from raftdoc.database.writes.predecessors import PreSplitKeyLookup
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import DocumentId, format_id, id_key, with_id
@@ -260,11 +261,17 @@ class CommandWriter:
             # Reject an impossible write before its key is used.
             self._placements.cached_placement(database, collection)
         request, earlier = await self._predecessors.prepare_write(request, database)
-        send = partial(self._send, request, command=command, names=names)
         if earlier is not None:
-            return await send(earlier.group)
-        ids, send_keyed = () if document is None else (document,), partial(self._send_keyed, request, command, names)
-        return await self._primary.write(request, database, collection, ids, send, send_keyed, moved)
+            return await self._send(request, earlier.group, command, names)
+        search = OwnerSearch(self._primary, request, database, collection, () if document is None else (document,))
+        owner = await search.find(moved)
+        while True:
+            try:
+                if isinstance(owner, str):
+                    return await self._send_keyed(request, command, names, owner)
+                return await self._send(request, owner, command, names)
+            except OWNER_ERRORS as error:
+                owner = await search.find(error)
 
     async def _send_keyed(self, request: Request, command: bytes, names: WriteErrorContext, shard_key: str) -> Outcome:
         """Send a command to the shard of its document, in a collection with a shard key."""

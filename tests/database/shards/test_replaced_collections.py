@@ -18,7 +18,7 @@ from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.store import find_first_page
 from raftdoc.database.updates import many_documents
 from raftdoc.database.updates.rpcs import CHANGE_BY_FILTER
-from raftdoc.database.writes.primary_shard import PrimaryShard
+from raftdoc.database.writes.writes import CommandWriter
 from raftdoc.errors import Conflict, DeadlineExceeded, DuplicateKey, KeyExpired, NotFound, PreconditionFailed
 from raftdoc.limits import MIB
 from raftdoc.routing import router
@@ -184,7 +184,7 @@ async def test_write_that_was_interrupted_before_a_near_collection_existed_is_ap
         raise DeadlineExceeded("after the key was recorded")
 
     with monkeypatch.context() as patch:
-        patch.setattr(PrimaryShard, "_write_to_owner", time_out)
+        patch.setattr(CommandWriter, "_send", time_out)
         for id in IDS:
             with pytest.raises(DeadlineExceeded):
                 await create(id)

@@ -17,12 +17,16 @@ import pytest_asyncio
 from raftdoc.access.passwords import PasswordKeys
 from raftdoc.auth.accounts import UserChange
 from raftdoc.database import rpcs
+from raftdoc.database.bulks.sharded import ShardedBulks
 from raftdoc.database.catalog import janitor
 from raftdoc.database.database import Database
+from raftdoc.database.shards.queries import ShardedQueries
 from raftdoc.database.statements.commits import TransactionCheck, TransactionWrite
 from raftdoc.database.statements.items import BulkItem, BulkResult
 from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.database.transactions.cross_shard import CrossShardTransactions
+from raftdoc.database.updates.sharded import ShardedUpdates
+from raftdoc.database.writes.owners import Redirects
 from raftdoc.database.writes.primary_shard import PrimaryShard
 from raftdoc.document import JsonValue, id_key
 from raftdoc.document.shard_hash import hash_of, shard_of
@@ -790,20 +794,12 @@ async def test_a_multi_update_is_applied_once_per_shard_if_some_lack_the_collect
 
 
 async def test_a_moved_error_with_an_unknown_outcome_is_not_retried(world: InProcessCluster) -> None:
-    attempts = 0
-
-    async def raise_moved() -> None:
-        nonlocal attempts
-        attempts += 1
-        refusal = Moved()
-        refusal.outcome = "unknown"
-        raise refusal
-
+    redirects = Redirects(world.database("n1").components.primary, world.request(), "shop", "orders")
+    refusal = Moved()
+    await redirects.follow(refusal)
+    refusal.outcome = "unknown"
     with pytest.raises(Moved):
-        await world.database("n1").components.primary.run_following_redirects(
-            world.request(), "shop", "orders", raise_moved
-        )
-    assert attempts == 1
+        await redirects.follow(refusal)
 
 
 async def test_indexes_are_reported_though_some_shards_do_not_have_the_collection_yet(world: InProcessCluster) -> None:
@@ -1049,10 +1045,13 @@ async def test_a_database_that_is_dropped_during_a_request_is_reported_as_missin
 
         return drop_then_call
 
-    monkeypatch.setattr(PrimaryShard, "run_following_redirects", wrap_with_drop(PrimaryShard.run_following_redirects))
-    monkeypatch.setattr(
-        CrossShardTransactions, "_commit_two_phase", wrap_with_drop(CrossShardTransactions._commit_two_phase)
-    )
+    for owner, name in (
+        (ShardedQueries, "_run"),
+        (ShardedUpdates, "_change_many"),
+        (ShardedBulks, "_write_to_groups"),
+        (CrossShardTransactions, "_commit_two_phase"),
+    ):
+        monkeypatch.setattr(owner, name, wrap_with_drop(getattr(owner, name)))
     items = [(id, orjson.dumps({"_id": id})) for id in IDS]
     found = PreparedRead.from_request(parse_aggregate({"pipeline": []}), make_aggregate_work)
     wanted = UpdateSpec(filter={}, update={"$set": {"n": 1}}, multi=True)
@@ -1128,14 +1127,14 @@ async def test_a_write_succeeds_if_its_database_is_recreated_unsharded_midway(
 async def test_a_write_whose_sender_loses_access_midway_creates_no_collection(
     world: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    database, create = world.database("n1"), PrimaryShard._create_collection
+    database, create = world.database("n1"), PrimaryShard.create_collection
 
     async def lock_cluster_then_create(home: PrimaryShard, *arguments: Any) -> None:
         root = UserChange(keys=PasswordKeys(b"s", 9, b"k", b"v"), roles=("root",))
         await database.accounts.set_user(world.request(), "ada", root, must_exist=False)
         await create(home, *arguments)
 
-    monkeypatch.setattr(PrimaryShard, "_create_collection", lock_cluster_then_create)
+    monkeypatch.setattr(PrimaryShard, "create_collection", lock_cluster_then_create)
     with pytest.raises(LoginRequired):
         await put(world, "n1", "ada")
     assert not await database.list_collections(database.build_internal_request(world.request()), "shop")
