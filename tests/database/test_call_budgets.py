@@ -40,15 +40,15 @@ from tests.gateway.wire import body_section, decode_response, op_msg
 BUDGETS = {
     "http_get": 72,
     "http_put": 328,
-    "find_by_id": 87,
+    "find_by_id": 85,
     "insert": 380,
-    "update_by_id": 542,
+    "update_by_id": 537,
     "update_by_filter": 737,
     "update_ten_by_filter": 2480,
-    "find_by_fields": 188,
+    "find_by_fields": 143,
     "join_page": 685,
-    "find_page": 170,
-    "transaction": 990,
+    "find_page": 124,
+    "transaction": 974,
 }
 """The calls that each method of `Clients` may cost. Python 3.12 needs fewer, because it inlines comprehensions."""
 MODULE_BUDGETS = {"update_by_id": 122}

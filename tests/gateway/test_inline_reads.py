@@ -10,6 +10,7 @@ import pytest
 from raftdoc.database.reads import queries
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.gateway.commands import batches, reads
+from raftdoc.gateway.reads import finds
 from raftdoc.query.filters import shapes
 from raftdoc.query.filters.normal import normalize_filter
 from raftdoc.query.reads import requests
@@ -37,8 +38,10 @@ async def test_the_fast_path_returns_the_batches_of_the_general_path(
     orders: Any, monkeypatch: pytest.MonkeyPatch, slice_ns: int, batch_bytes: int
 ) -> None:
     monkeypatch.setattr(queries, "SLICE_NS", slice_ns)
-    for module in reads, batches:
+    for module in reads, batches, finds:
         monkeypatch.setattr(module, "BATCH_BYTES", batch_bytes)
+    # A prepared find has the batch size in it.
+    monkeypatch.setattr(finds, "_prepare_options", finds._prepare_options.__wrapped__)
     await orders.create_index("n")
     await orders.insert_many([{"_id": n, "n": n % 5, "unindexed": -n} for n in range(20)])
     match = {"n": {"$gte": 2}}
@@ -51,7 +54,8 @@ async def test_the_fast_path_returns_the_batches_of_the_general_path(
         for cursor in [{}, {"batchSize": 0}, {"batchSize": 11}, {"batchSize": 12}]
     ]
     fast = [await read_batches(orders.database, command) for command in commands]
-    monkeypatch.setattr(reads, "_has_no_lookups", lambda _command: False)
+    monkeypatch.setattr(reads, "prepare_find", lambda _body: None)
+    monkeypatch.setattr(reads, "_can_start_inline", lambda *_: False)
     for command, found in zip(commands, fast, strict=True):
         assert found == await read_batches(orders.database, command), command
 

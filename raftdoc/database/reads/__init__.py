@@ -19,6 +19,6 @@ Where to find the logic for:
 - whether a find needs no query plan: `DocumentStore.find_by_key`
 - what the reads of a session wait for: `documents.DocumentReads._wait_for_consistency`
 - whether this node's state is too old for a `stale` read: `documents.DocumentReads._check_staleness`
-- where a cancelled query stops: `queries.QueryRunner.run_steps`
+- where a cancelled query stops: `queries.QueryRunner._run_remaining_slices`
 - how long a node retains a result: `results.QueryResultStore.evict_if_full`, `_record_read`
 """

@@ -30,17 +30,14 @@ from raftdoc.errors import (
     StalenessNotMet,
 )
 from raftdoc.ids import CATALOG_GROUP, GroupId, Index
-from raftdoc.limits import KIB, LIST_BYTES_MAX, NS_PER_MS, NS_PER_US, STALE_READS_EXPECTED_MS
+from raftdoc.limits import KIB, LIST_BYTES_MAX, NS_PER_MS, STALE_READS_EXPECTED_MS
 from raftdoc.node.node import Node
 from raftdoc.node.replica import READ_COST_US, Replica
 from raftdoc.platform.threads import wait_despite_cancellation
-from raftdoc.query.context import QueryBudget
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.plans.inline_cost import LARGE_DOCUMENT_BYTES
-from raftdoc.query.reads.answers import FindResult
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import AggregateQuery
-from raftdoc.query.sharded.share import ShardResponse
 from raftdoc.routing.directory import ClusterDirectory, database_machine
 from raftdoc.routing.dispatcher import RpcDispatcher
 from raftdoc.routing.fast_path import MaybeAwaitable, maybe_await, start_eagerly
@@ -229,13 +226,11 @@ class DocumentReads:
         ):
             return None
         machine = database_machine(replica)
-        is_readable = (
-            machine.is_plain
-            if whole
-            else machine.allows_query_fast_path(collection, self._placements.distribution(database, collection))
-        )
-        lookup = machine.look_up_unique(collection, filter) if is_readable else None
-        if lookup is None or not (whole or lookup.id_key):
+        # Most filters name no unique key, so test that first.
+        if (lookup := machine.look_up_unique(collection, filter)) is None or not (whole or lookup.id_key):
+            return None
+        distribution = None if whole else self._placements.distribution(database, collection)
+        if not (machine.is_plain if whole else machine.allows_query_fast_path(collection, distribution)):
             return None
         if lookup.id_key and machine.find_uncached_documents(collection, (lookup.id_key,)):
             return None
@@ -687,22 +682,6 @@ class DocumentReads:
         if not self._node.is_hosting(replica):
             record = self._directory.group_record(replica.group)
             raise NotHosted(replica.group, () if record is None else record.replicas)
-
-    def record_examined(self, request: Request, group: GroupId | None, budget: QueryBudget, result: object) -> None:
-        """Add the documents that a query has examined to its caller's usage. `result` is None if it has failed."""
-        if budget.costs is not None:
-            count = budget.costs.documents_examined
-        else:
-            # A read of several ids has no plan.
-            count = result.stats.documents_examined if isinstance(result, FindResult | ShardResponse) else 0
-        if group is not None:
-            self._count_documents(group, request.caller, count + budget.joined_count)
-
-    def record_query_time(self, group: GroupId, spent_ns: int) -> None:
-        """Add a query's execution time to the load of the group's local replica."""
-        replica = self._node.replicas.get(group)
-        if replica is not None:
-            replica.served_us += spent_ns // NS_PER_US
 
     async def _refresh_staleness(self, request: Request, replica: Replica) -> None:
         """Wake a quiescent group, because only heartbeats reset a replica's staleness. Wait only if it is too stale.

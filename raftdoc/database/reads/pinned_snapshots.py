@@ -143,7 +143,8 @@ class PinnedState:
     def open_draft(self) -> Draft:
         return self.source.create_draft(self._lend())
 
-    def open_reader(self) -> DatabaseReader:
+    def open_reader(self, *, is_deferred: bool = False) -> DatabaseReader:
+        """Like `DatabaseMachine.open_reader`. This state is pinned already, so nothing is deferred."""
         engine, collections, estimates = self.source.engine, self.source.collections, self._machine.estimates
         return DatabaseReader(
             engine, collections, self._lend(), service=self._role, estimates=estimates, time_ms=self._time_ms

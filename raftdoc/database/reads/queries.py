@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from traceback import clear_frames
 from typing import Any, Final, TypeVar, TypeVarTuple
@@ -30,7 +30,7 @@ from raftdoc.document import JsonValue, check_id, decode_id_key, format_id, id_k
 from raftdoc.document.tagged import date_value
 from raftdoc.errors import Compacted, DeadlineExceeded, DefaultCollation, DuplicateKey, Fatal, OnePartOnly, RaftdocError
 from raftdoc.ids import GroupId, Index
-from raftdoc.limits import GET_MANY_IDS_MAX, NS_PER_MS, SCAN_SLICE_MS
+from raftdoc.limits import GET_MANY_IDS_MAX, NS_PER_MS, NS_PER_US, SCAN_SLICE_MS
 from raftdoc.node.tenants import charge_current_tenant, current_backlog
 from raftdoc.platform.threads import wait_despite_cancellation
 from raftdoc.query.context import EvaluationContext, QueryBudget
@@ -43,6 +43,8 @@ from raftdoc.query.reads.answers import FindResult, ReadSteps, ReadWork
 from raftdoc.query.reads.paging import RemainingRows
 from raftdoc.query.reads.prepared import PreparedRead, ReadSpec, needs_default_collation
 from raftdoc.query.reads.requests import GetManyQuery
+from raftdoc.query.reads.short import may_be_short, read_short_result
+from raftdoc.query.sharded.share import ShardResponse
 from raftdoc.query.spill import RequestSpillFiles, SpillFile, SpillStore
 from raftdoc.read_sets.dependencies import joined_collections, uses_synonyms
 from raftdoc.routing.cancellation import Cancellation
@@ -58,6 +60,7 @@ from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.draft import Draft
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.reader import DatabaseReader
+from raftdoc.transport.tasks import ensure_task
 
 ResultT = TypeVar("ResultT")
 Ts = TypeVarTuple("Ts")
@@ -99,6 +102,8 @@ class QueryRunner:
         self._breaker = breaker
         self._directory = services.directory
         self._reads = reads
+        self._replicas = services.node.replicas
+        self._tenants = services.node.tenants
         self.index_uses = index_uses
         self._now_ns = services.node.clock.now_ns
         self._wall_ms = services.node.time_ms
@@ -120,11 +125,13 @@ class QueryRunner:
         max_time_ms: int | None,
         body: JsonValue = None,
         takes_default: bool = False,
+        can_restart: bool = False,
         machine: DatabaseMachine | PinnedState | None = None,
     ) -> ResultT:
         """Run `work` against the current state of a collection, and return its result.
 
         If `work` is not a `PreparedRead`, pass the request body as `body`, which determines whether the query is brief.
+        `can_restart` means that such work has no effect but its result, so that it may try a cached plan.
         Cancellation stops the work at its next pause point. One snapshot is pinned while it runs. If the result has a
         `RemainingRows`, the caller must retain or close its file.
 
@@ -138,16 +145,20 @@ class QueryRunner:
                 `PreparedRead` requests this check with `takes_default`.
             InvalidQuery, InvalidCursor: raised by the work.
         """
-        started_ns, deadline_ns, report = self._now_ns(), request.deadline_ns, request.report
+        started_ns, deadline_ns = self._now_ns(), request.deadline_ns
         if max_time_ms is not None:
             deadline_ns = min(deadline_ns, started_ns + max_time_ms * NS_PER_MS)
         read, route = work.value if isinstance(work, PreparedRead) else None, request.route
         permitted, row_filter = request, None
         if request.caller is not None:
             permitted, row_filter = await self._resolve_rights(request, database, collection, read, body)
-        reader = await self._open_reader(request, database, collection, work) if machine is None else _open_now(machine)
+        reader = (
+            await self._open_reader(request, database, collection, work)
+            if machine is None
+            else machine.open_reader(is_deferred=True)
+        )
         spill = RequestSpillFiles(self.spill, request.user)
-        budget = report.work = QueryBudget(spill=spill, joined_reads=request.joined_reads, columns=self.columns.columns)
+        budget = request.report.work = QueryBudget(spill=spill, joined_reads=request.joined_reads)
         now = date_value(request.now_ms or self._wall_ms())
         # The time is good enough as a seed: the random numbers have to be uniform, not unpredictable.
         context = EvaluationContext(now, {}, seed=started_ns, reader=reader, budget=budget, held=[])
@@ -159,16 +170,14 @@ class QueryRunner:
             documents = reader.collection(collection, row_filter, taken_for=route and route.distribution)
             if documents.has_collation and (takes_default if read is None else needs_default_collation(*read[:2])):
                 raise DefaultCollation.for_name(collection)
-            start = partial(self._start_work, work, documents, context)
+            start = partial(self._start_read, partial(work, documents, context), read, budget, can_restart)
             steps = start() if route is None else self._start_in_shard(request, reader, collection, start)
-            answer, unpinned = None, None if machine is None else reader
+            answer = None
             try:
-                answer = await self.run_steps(steps, budget, deadline_ns, report.group, request.cancellation, unpinned)
+                answer = await self.run_steps(steps, budget, deadline_ns, request.cancellation, reader)
             finally:
                 steps.close()
-                self._reads.record_examined(request, report.group, budget, answer)
-            if report.group is not None:
-                self.index_uses.record_query(report.group, documents, budget)
+                self._record_usage(request, request.report.group, documents, budget, answer)
             if spill.files and isinstance(answer, FindResult) and isinstance(answer.rest, RemainingRows):
                 spill.detach(answer.rest.spool.file)
             return answer
@@ -185,6 +194,38 @@ class QueryRunner:
             reader.close()
             if context.held or spill.files:
                 self._release(context, spill)
+
+    def try_run_short(
+        self,
+        request: Request,
+        database: str,
+        collection: str,
+        read: PreparedRead[Any],
+        machine: DatabaseMachine | PinnedState,
+    ) -> Any:
+        """Fast path of `run` for a short find: see `query.reads.short`. Return its result, or None if it is not one."""
+        route, backlog = request.route, current_backlog()
+        if not may_be_short(read) or (route is not None and (route.collection_id or route.is_by_rights)):
+            return None
+        if self._overrun_ns >= ITERATION_OVERRUN_NS_MAX or (backlog is not None and backlog.credit_ns <= 0):
+            return None
+        row_filter = None if request.caller is None else row_filter_of(request, database, collection)
+        started_ns, budget, reader = self._now_ns(), QueryBudget(on_loop=True), machine.open_reader(is_deferred=True)
+        try:
+            documents = reader.collection(collection, row_filter, taken_for=route and route.distribution)
+            if route is not None:
+                reader.check_readable(collection)
+            page = read_short_result(read, documents, self._plan_cache, budget)
+        finally:
+            reader.close()
+        spent_ns = budget.spent_ns = self._now_ns() - started_ns
+        charge_current_tenant(spent_ns)
+        if spent_ns > SLICE_NS:
+            self._add_overrun(spent_ns - SLICE_NS)
+        if page is not None:
+            request.report.work = budget
+            self._record_usage(request, request.report.group, documents, budget, page)
+        return page
 
     async def _resolve_rights(
         self, request: Request, database: str, collection: str, read: ReadSpec | None, body: JsonValue
@@ -231,39 +272,65 @@ class QueryRunner:
             raise OnePartOnly(f"the caller may read documents of {collection} in other shards")
         return confine_joins(start, request, reader, record) if route.joins_in_shard else start()
 
-    def _start_work(
-        self, work: ReadWork[ResultT], documents: DocumentReader, context: EvaluationContext
+    def _start_read(
+        self,
+        start: Callable[[], ReadSteps[ResultT]],
+        read: ReadSpec | None,
+        budget: QueryBudget,
+        can_restart: bool = False,
     ) -> ReadSteps[ResultT]:
-        if isinstance(work, PreparedRead):
-            start = partial(work.work, documents, context)
-            return self.start_read(start, work.value.body, context.budget, work.value.kind == "explain")
-        # Other work, such as the search of a write, cannot start again.
-        context.budget.plans = PlanReuse(self._plan_cache, allows_trials=False)
-        return work(documents, context)
+        """Start work with the node's columns and cached plans. `start` is called again if a plan fails its trial.
 
-    def start_read(
-        self, start: Callable[[], ReadSteps[ResultT]], body: Mapping[str, Any], budget: QueryBudget, explains: bool
-    ) -> ReadSteps[ResultT]:
-        """Start a read with the node's columns and cached plans. `start` is called again if a plan fails its trial."""
+        `read` is the request, if the work is a read. Other work gets no trials, unless it `can_restart`.
+        """
         budget.columns = self.columns.columns
-        if "max_docs_examined" in body:
-            # Whether a read exceeds this limit must not depend on the cache.
-            return start()
-        # An explain describes a fresh plan.
-        reuse = budget.plans = PlanReuse(self._plan_cache, allows_trials=True, only_looks=explains)
-        return reuse.replan_if_misjudged(start, budget)
+        if read is None and not can_restart:
+            budget.plans = PlanReuse(self._plan_cache, allows_trials=False)
+        elif read is None or "max_docs_examined" not in read.body:
+            # An explain describes a fresh plan. Whether a read exceeds its limit must not depend on the cache either.
+            reuse = budget.plans = PlanReuse(self._plan_cache, True, read is not None and read.kind == "explain")
+            return reuse.replan_if_misjudged(start, budget)
+        return start()
 
-    def record_share(
-        self, request: Request, group: GroupId, documents: DocumentReader, budget: QueryBudget, share: object
+    async def run_share(
+        self,
+        request: Request,
+        group: GroupId,
+        documents: DocumentReader,
+        start: Callable[[], ReadSteps[ResultT]],
+        read: ReadSpec,
+        budget: QueryBudget,
+    ) -> ResultT:
+        """Run one shard's share of a query, whose reader the caller has opened."""
+        share = None
+        try:
+            with closing(self._start_read(start, read, budget)) as steps:
+                share = await self.run_steps(steps, budget, request.deadline_ns, request.cancellation)
+                return share
+        finally:
+            self._record_usage(request, group, documents, budget, share)
+
+    def _record_usage(
+        self, request: Request, group: GroupId | None, documents: DocumentReader, budget: QueryBudget, result: object
     ) -> None:
-        """Record the indexes and the documents that one shard's share of a query has used."""
-        self.index_uses.record_query(group, documents, budget)
-        self._reads.record_examined(request, group, budget, share)
+        """Record the time, the documents and the indexes that a query has used. `result` is None if it has failed."""
+        if group is None:
+            return
+        if (replica := self._replicas.get(group)) is not None:
+            replica.served_us += budget.spent_ns // NS_PER_US
+        if budget.costs is not None:
+            count = budget.costs.documents_examined
+        else:
+            # A read of several ids has no plan.
+            count = result.stats.documents_examined if isinstance(result, FindResult | ShardResponse) else 0
+        self._tenants.count_documents(group, request.caller, count + budget.joined_count)
+        if result is not None:
+            self.index_uses.record_query(group, documents, budget)
 
     async def _open_reader(
         self, request: Request, database: str, collection: str, work: ReadWork[Any]
     ) -> DatabaseReader:
-        """Return a reader for the state that a query sees. The caller must close it."""
+        """Return a reader for the state that a query sees. The caller must close it, and pin it before an `await`."""
         pending = work.value.pending if isinstance(work, PreparedRead) else None
         numbers = None if request.route is None else request.route.pending_numbers
         if request.at:
@@ -274,7 +341,7 @@ class QueryRunner:
                 request, database, wanted, pending, numbers, with_synonyms=with_synonyms
             )
         if pending is None:
-            return await self._reads.pin_view(request, database, DatabaseMachine.open_reader)
+            return await self._reads.pin_view(request, database, _open_unpinned)
         command = await self._reads.chunk_access.authorize_pending(request, database, pending)
         draft = await self._reads.pin_view(request, database, DatabaseMachine.open_draft)
         return await self.apply_pending_writes(draft, pending, command, numbers)
@@ -423,45 +490,50 @@ class QueryRunner:
         steps: Iterator[ResultT | None],
         budget: QueryBudget,
         deadline_ns: int,
-        group: GroupId | None = None,
         cancellation: Cancellation | None = None,
-        unpinned: DatabaseReader | None = None,
+        reader: DatabaseReader | None = None,
     ) -> ResultT:
         """Run the steps until they yield a result: inline if they are brief, otherwise in time slices.
 
-        The time spent counts towards the load of `group`. If a write needs the result, `cancellation` is that write's
-        cancellation. `unpinned` is a reader that has no engine snapshot yet. It is pinned before the first `await`.
+        If a write needs the result, `cancellation` is that write's cancellation. `reader` may have no engine snapshot
+        yet. It is pinned before the first `await`.
 
         Raises:
             DeadlineExceeded: the deadline passed.
             QueryOverBudget: the node is running out of memory.
             Cancelled: the write was cancelled.
         """
-        try:
-            backlog = current_backlog()
-            starts_inline = budget.on_loop and (backlog is None or backlog.credit_ns > 0)
-            answer = self._run_first_slice(steps, budget, deadline_ns, backlog is None) if starts_inline else None
-            if answer is None and unpinned is not None:
-                unpinned.pin()
-                await asyncio.sleep(0)
-            return (
-                await self._run_remaining_slices(steps, budget, deadline_ns, cancellation) if answer is None else answer
-            )
-        finally:
-            if group is not None:
-                self._reads.record_query_time(group, budget.spent_ns)
+        if (answer := self._run_first_slice(steps, budget, deadline_ns)) is not None:
+            return answer
+        if reader is not None:
+            reader.pin()
+            await ensure_task()
+        return await self._run_remaining_slices(steps, budget, deadline_ns, cancellation)
 
     def _run_first_slice(
-        self, steps: Iterator[ResultT | None], budget: QueryBudget, deadline_ns: int, is_tenant_light: bool
+        self, steps: Iterator[ResultT | None], budget: QueryBudget, deadline_ns: int
     ) -> ResultT | None:
-        is_lone = is_tenant_light and not self._slice_lock.locked() and self._overrun_ns < ITERATION_OVERRUN_NS_MAX
-        slice_ns, before_ns = LONE_FIRST_SLICE_FACTOR * SLICE_NS if is_lone else SLICE_NS, budget.spent_ns
-        answer = self._run_slice(steps, budget, deadline_ns, slice_ns, is_first=True)
+        """Run a brief query without waiting, unless its tenant has to wait. Return None if there is no result yet."""
+        backlog, before_ns = current_backlog(), budget.spent_ns
+        if not budget.on_loop or (backlog is not None and backlog.credit_ns <= 0):
+            return None
+        answer = self._run_slice(steps, budget, deadline_ns, SLICE_NS, is_first=True)
+        if answer is None and backlog is None and self._may_extend_first_slice(budget):
+            more_ns = LONE_FIRST_SLICE_FACTOR * SLICE_NS - (budget.spent_ns - before_ns)
+            answer = self._run_slice(steps, budget, deadline_ns, more_ns, is_first=True) if more_ns > 0 else None
         if (overrun_ns := budget.spent_ns - before_ns - SLICE_NS) > 0:
-            if not self._overrun_ns:
-                asyncio.get_running_loop().call_soon(self._reset_overrun)
-            self._overrun_ns += overrun_ns
+            self._add_overrun(overrun_ns)
         return answer
+
+    def _add_overrun(self, overrun_ns: int) -> None:
+        if not self._overrun_ns:
+            asyncio.get_running_loop().call_soon(self._reset_overrun)
+        self._overrun_ns += overrun_ns
+
+    def _may_extend_first_slice(self, budget: QueryBudget) -> bool:
+        """Return whether a query has paused only because its time was up, and no other query is waiting."""
+        has_only_run_out = budget.on_loop and not budget.is_waiting and not budget.uncached
+        return has_only_run_out and not self._slice_lock.locked() and self._overrun_ns < ITERATION_OVERRUN_NS_MAX
 
     def _reset_overrun(self) -> None:
         self._overrun_ns = 0
@@ -538,9 +610,9 @@ class QueryRunner:
         raise AssertionError("work ended without an answer")
 
 
-def _open_now(machine: DatabaseMachine | PinnedState) -> DatabaseReader:
-    """Return a reader that may see later writes until it is pinned. Close or pin it before the next `await`."""
-    return machine.open_reader(is_deferred=True) if type(machine) is DatabaseMachine else machine.open_reader()
+def _open_unpinned(machine: DatabaseMachine) -> DatabaseReader:
+    """Return a reader for `pin_view`. It is pinned only if `pin_view` may have to wait for a transaction."""
+    return machine.open_reader(is_deferred=not machine.has_locks)
 
 
 def _can_run_inline(work: ReadWork[Any], body: JsonValue) -> bool:

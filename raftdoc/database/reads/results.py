@@ -158,21 +158,24 @@ class QueryResultStore:
         """
         if work.value.pending is not None or not work.can_run_inline:
             return None
-        pinned = (
-            try_get_plain_state(request.at, [collection, *getattr(work.query, "joined", ())]) if request.at else None
-        )
-        if request.at and pinned is None:
+        pinned = None
+        if request.at and not (
+            pinned := try_get_plain_state(request.at, [collection, *getattr(work.query, "joined", ())])
+        ):
             return None
-        machine = self._reads.try_get_leader_machine(request, database, collection, work)
-        if machine is None or (pinned is not None and pinned.replica.machine is not machine):
+        if (machine := self._reads.try_get_leader_machine(request, database, collection, work)) is None:
             return None
         if pinned is not None:
+            if pinned.replica.machine is not machine:
+                return None
             request.report.indexes = ((pinned.replica.group, pinned.source.applied_index),)
         request.report.last_read = collection, work.value.body.get("pipeline")
-        query: Coroutine[Any, None, Any] = self.query_here(
-            request, database, collection, work, max_time_ms, pinned or machine
-        )
-        return start_eagerly(query)
+        state = pinned or machine
+        result: ResultT | None = self._queries.try_run_short(request, database, collection, work, state)
+        if result is not None:
+            return result
+        run: Any = self._queries.run if work.paging is None else self._run_and_retain
+        return start_eagerly(run(request, database, collection, work, max_time_ms=max_time_ms, machine=state))
 
     def query_for_peer(self, request: Request, *arguments: Any) -> MaybeAwaitable[Any]:
         """Like `query_here`. On the fast path, the response leaves in the cycle in which the query has arrived."""
@@ -180,21 +183,12 @@ class QueryResultStore:
         return self.query_here(request, *arguments) if started is None else started
 
     def query_here(
-        self,
-        request: Request,
-        database: str,
-        collection: str,
-        work: ReadWork[ResultT],
-        max_time_ms: int | None,
-        machine: DatabaseMachine | PinnedState | None = None,
+        self, request: Request, database: str, collection: str, work: ReadWork[ResultT], max_time_ms: int | None
     ) -> Coroutine[Any, None, ResultT | FindResult]:
-        """Run a query on the local replica. If the query is paged, retain the documents after the first page.
-
-        `machine`: see `QueryRunner.run`.
-        """
+        """Run a query on the local replica. If the query is paged, retain the documents after the first page."""
         if isinstance(work, PreparedRead) and work.paging is not None:
-            return self._run_and_retain(request, database, collection, work, max_time_ms, machine)
-        return self._queries.run(request, database, collection, work, max_time_ms=max_time_ms, machine=machine)
+            return self._run_and_retain(request, database, collection, work, max_time_ms=max_time_ms)
+        return self._queries.run(request, database, collection, work, max_time_ms=max_time_ms)
 
     async def _run_and_retain(
         self,
@@ -202,8 +196,9 @@ class QueryResultStore:
         database: str,
         collection: str,
         work: PreparedRead[FindResult],
+        *,
         max_time_ms: int | None,
-        machine: DatabaseMachine | PinnedState | None,
+        machine: DatabaseMachine | PinnedState | None = None,
     ) -> FindResult:
         self.evict_if_full()
         answer = await self._queries.run(request, database, collection, work, max_time_ms=max_time_ms, machine=machine)

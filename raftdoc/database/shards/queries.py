@@ -69,7 +69,7 @@ from raftdoc.query.filters.filter import Filter
 from raftdoc.query.plans.inline_cost import can_run_inline
 from raftdoc.query.reads.answers import FindResult
 from raftdoc.query.reads.paging import PageBookmark, Pager, Paging, RemainingRows
-from raftdoc.query.reads.prepared import PreparedRead, needs_default_collation
+from raftdoc.query.reads.prepared import PreparedRead, ReadSpec, needs_default_collation
 from raftdoc.query.sharded.joined import joined_collections
 from raftdoc.query.sharded.rows import create_chunk_pager
 from raftdoc.query.sharded.share import (
@@ -397,7 +397,7 @@ class ShardedQueries:
                 context = EvaluationContext(now=share_context.now, seed=share_context.seed, budget=budget)
                 with closing(plan.merge(answers, context)) as steps:
                     go_on = partial(self._queries.run_steps, steps, budget, request.deadline_ns)
-                    while isinstance(merged := await go_on(None, request.cancellation), JoinFetchRequest):
+                    while isinstance(merged := await go_on(request.cancellation), JoinFetchRequest):
                         await self._supply_join_documents(request, reading, merged)
                 if not isinstance(merged, RequeryShards):
                     return merged
@@ -723,11 +723,8 @@ class ShardedQueries:
                 # slice of each.
                 async with lock:
                     start = partial(shared.work_for_shard(shard, terms), documents, context)
-                    with closing(self._queries.start_read(start, body, context.budget, shared.value.explains)) as steps:
-                        share = await self._queries.run_steps(
-                            steps, context.budget, request.deadline_ns, group, request.cancellation
-                        )
-                self._queries.record_share(request, group, documents, context.budget, share)
+                    read = ReadSpec("explain" if shared.value.explains else shared.value.kind, body, None)
+                    share = await self._queries.run_share(request, group, documents, start, read, context.budget)
                 request.report.add_costs(context.budget)
                 share = share._replace(epoch=documents.epoch)
                 if not isinstance(share.more, RemainingRows):

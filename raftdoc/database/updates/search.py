@@ -129,7 +129,8 @@ class UpdateTargetSearch:
     async def query_first(self) -> FirstMatch:
         """Search for one document. Raise NotFound if there is no such collection."""
         self.check, self._is_repeated = None, self._first is not None
-        self._first = await self._run_query(partial(find_first_match, self._plan, self._first, is_share=False))
+        search = partial(find_first_match, self._plan, self._first, is_share=False)
+        self._first = await self._run_query(search, can_restart=True)
         return self._first
 
     async def confirm_first(self, first: FirstMatch) -> MatchedDocument | None:
@@ -165,7 +166,7 @@ class UpdateTargetSearch:
         await yield_to_others(0)  # The queries are charged already.
         raise LostRace
 
-    def _run_query(self, work: ReadWork[ResultT]) -> Awaitable[ResultT]:
+    def _run_query(self, work: ReadWork[ResultT], *, can_restart: bool = False) -> Awaitable[ResultT]:
         return self._queries.run(
             self._loop.request,
             self._database,
@@ -174,6 +175,7 @@ class UpdateTargetSearch:
             max_time_ms=None,
             body=self._plan.normal_filter,
             takes_default=self._plan.spec.uses_default_collation,
+            can_restart=can_restart,
         )
 
     async def next_batch(self, after: bytes | None, bounds: CommandLimits) -> Batch:

@@ -271,6 +271,7 @@ class ShardedSearch:
                 max_time_ms=None,
                 body=plan.normal_filter,
                 takes_default=spec.uses_default_collation,
+                can_restart=True,
             )
             if distribution is not None:
                 actual = database_machine(await self._reads.find_replica(request, database)).distribution(collection)

@@ -21,6 +21,7 @@ from raftdoc.gateway.codec.encoding import DocumentArray
 from raftdoc.gateway.protocol.failures import CURSOR_NOT_FOUND, QUERY_PLAN_KILLED, CommandRefused
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.reads.cursors import BATCH_BYTES, FIRST_PAGE_SIZE, CursorBatch, CursorRegistry
+from raftdoc.gateway.reads.finds import find_paging
 from raftdoc.gateway.request.command import MongoCommand
 from raftdoc.limits import KIB, LIST_LIMIT_MAX, NS_PER_S
 from raftdoc.query.reads import answers, requests
@@ -58,12 +59,6 @@ class _Prefetch(NamedTuple):
     task: asyncio.Future[_PreparedBatch | None]
     request: Request
     wanted: int
-
-
-def find_paging(query: FindQuery, rows_left: int, *, is_single: bool) -> Paging | None:
-    """Return how the next page of a find is read: with a `Paging` if it may have to be sorted for later pages too."""
-    is_last = is_single or query.is_last_page or rows_left == 1
-    return None if query.sort is None or is_last else Paging(query.limit, BATCH_BYTES, rows_left)
 
 
 class FindBatchSource:

@@ -26,7 +26,6 @@ from raftdoc.gateway.codec.encoding import DocumentArray
 from raftdoc.gateway.commands.batches import (
     CursorDependencies,
     FindBatchSource,
-    find_paging,
     open_pipeline_cursor,
 )
 from raftdoc.gateway.commands.operations import (
@@ -57,13 +56,13 @@ from raftdoc.gateway.protocol.failures import (
 )
 from raftdoc.gateway.protocol.framing import Body
 from raftdoc.gateway.reads.cursors import BATCH_BYTES, FIRST_BATCH_DOCUMENTS, FIRST_PAGE_SIZE, CursorRegistry
+from raftdoc.gateway.reads.finds import FindSize, PreparedFind, build_find_body, parse_find_size, prepare_find
 from raftdoc.gateway.reads.without_input import DOCUMENTS_STAGE, run_on_documents, run_without_input
 from raftdoc.gateway.request.command import (
     CommandResult,
     CommandSpec,
     MongoCommand,
     format_bson_for_message,
-    parse_integer,
     validate_namespace,
 )
 from raftdoc.gateway.request.databases import write_creating_database
@@ -73,7 +72,6 @@ from raftdoc.gateway.transactions.open_transactions import OpenTransaction, Tran
 from raftdoc.gateway.writes.outputs import OutputStageRunner
 from raftdoc.limits import LIST_LIMIT_MAX, QUERY_PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import InputParser
-from raftdoc.primitives.records import FrozenRecord, Record
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.filters.named import extract_filter_id
 from raftdoc.query.filters.normal import normalize_filter
@@ -82,7 +80,7 @@ from raftdoc.query.plans.inline_cost import INLINE_STAGE_OPERATORS, bson_vector_
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.answers import FindResult, ReadWork, ValuesResult
 from raftdoc.query.reads.find import FindQuery
-from raftdoc.query.reads.paging import NO_LIMIT, Paging
+from raftdoc.query.reads.paging import Paging
 from raftdoc.query.reads.prepared import PreparedRead
 from raftdoc.query.reads.requests import AggregateQuery, ReadRequest
 from raftdoc.query.reads.viewed import extract_result_fields, find_to_pipeline, reject_text_on_view, request_to_pipeline
@@ -99,12 +97,8 @@ ParsedPipeline: TypeAlias = ReadRequest[AggregateQuery] | None
 NO_CURSOR_ID: Final = Int64(0)
 COLLECTION_STATS_STAGE: Final = "$collStats"
 TAILABLE_OPTIONS: Final = frozenset({"tailable", "awaitData"})
-OPTIONS_NEEDING_PLAN: Final = (
-    frozenset({"sort", "projection", "skip", "hint", "min", "max", "batchSize"}) | TAILABLE_OPTIONS
-)
-"""The find options that rule out the fast paths, unless their values are empty."""
 INDEX_BOUND_OPTIONS: Final = frozenset({"min", "max"})
-OPTIONS_NEEDING_LOOKUP: Final = frozenset({"hint", "collation"}) | INDEX_BOUND_OPTIONS | TAILABLE_OPTIONS
+PIPELINE_OPTIONS_NEEDING_LOOKUP: Final = frozenset({"hint", "collation"})
 """The options that depend on the collection or on the cluster version, so that only the general path handles them."""
 BRIEF_STAGES: Final = INLINE_STAGE_OPERATORS | {"$vectorSearch"}
 """A superset of the stages that a brief pipeline (`plans.inline_cost`) can have."""
@@ -112,33 +106,6 @@ INLINE_SCALARS_MAX: Final = 1000
 """Converting this many strings or numbers to BSON takes less time than the hand-over to a thread."""
 COUNT_GROUP_STAGE: Final = {"_id": 1, "n": {"$sum": 1}}
 """The `$group` stage that drivers use to count documents."""
-
-
-class _Find(Record):
-    """The parts of a find command that are parsed before choosing between the fast path and the general path."""
-
-    collection: str
-    filter: JsonValue
-    projection: JsonValue
-    limit: int
-    transaction: OpenTransaction | None = None
-    prepared: Filter | None = None
-    """The filter, once it has been prepared without a collation."""
-
-
-class _FindSize(FrozenRecord, frozen=True):
-    limit: int
-    """The most documents in all batches, or 0 for no limit."""
-    batch: int | None
-    """The requested size of a batch."""
-    first: int
-    """The most documents in the first page."""
-    is_single: bool
-
-    @property
-    def total(self) -> int:
-        """The maximum number of documents that the find returns, or 0 for no limit."""
-        return self.first if self.is_single else self.limit
 
 
 class ReadCommands:
@@ -189,46 +156,33 @@ class ReadCommands:
     # find -----------------------------------------------------------------------------------------
 
     def find(self, command: MongoCommand) -> CommandResult:
-        collection = command.collection_name()
-        filter_ = command.get_json("filter")
-        projection = command.get_json("projection") if "projection" in command.body else None
-        if "let" in command.body:
-            variables = command.evaluate_variables(self.get_command_time_ms(command))
-            filter_, projection = (
-                variables.substitute_in_filter(filter_),
-                variables.substitute_in_projection(projection),
-            )
-        limit = parse_integer(command.body, "limit", 0)
-        if not filter_ and limit == 1 and projection == {"_id": 1} and _is_check_for_chunks(command, collection):
-            return self._find_any_chunk(command, collection)
-        transaction = self._transactions.get_for_running_command(command) if command.is_in_transaction else None
-        find = _Find(collection, filter_, projection, limit, transaction)
-        if not isinstance(filter_, dict) or not _has_only_filter(command.body) or command.reads_snapshot:
-            return self._start_find(command, find)
-        is_short = command.size <= QUERY_PARSED_AT_ONCE_BYTES_MAX
-        normal = normalize_filter(filter_) if is_short else filter_
-        if transaction is not None:
-            reader, id = self._reader_of(transaction), extract_filter_id(filter_) if len(filter_) == 1 else None
-            if id is None and is_short and (limit == 1 or extract_filter_id(normal) is not None):
-                find.prepared = prepare_filter(filter_, normal=normal)
-                if find.prepared.is_brief or can_run_inline(normal):
-                    id = reader.find_key(collection, find.prepared, takes_any=limit == 1)
-            if id is not None:
-                return self._find_in_transaction(reader, command, find, id)
-        elif (found := self._database.find_by_key(command.request, command.database, collection, normal)) is not None:
-            if isinstance(found, list) and (
+        """Run a find. It needs no task and no cursor if it is prepared, and its first slice reads the whole result."""
+        find = prepare_find(command.body) if command.is_short and not command.reads_snapshot else None
+        if find is None:
+            return self._find(command)
+        spec = command.get_json("filter")
+        if not spec and _is_check_for_chunks(command, find):
+            return self._find_any_chunk(command, find.collection)
+        normal = normalize_filter(spec)
+        if command.is_in_transaction and (transaction := self._transactions.get_for_running_command(command)):
+            return self._find_in_transaction(command, transaction, find, spec, normal)
+        if find.has_only_filter and type(spec) is dict:
+            found = self._database.find_by_key(command.request, command.database, find.collection, normal)
+            if type(found) is list and (
                 (batch := self._converter.try_convert_inline((found[0].body,) if found else ())) is not None
             ):
-                return _build_single_batch_response(command.namespace(collection), batch)
-            return self._finish_find_by_key(command, find, found)
-        return self._start_find(command, find, normal)
+                return _build_single_batch_response(find.namespace, batch)
+            if found is not None:
+                return self._finish_find_by_key(command, find, found)
+        filter_ = None if spec is None else prepare_filter(spec, normal=normal)
+        return self._start_find(command, None, find, spec, filter_)
 
-    async def _finish_find_by_key(self, command: MongoCommand, find: _Find, started: KeyLookup) -> Body:
+    async def _finish_find_by_key(self, command: MongoCommand, find: PreparedFind, started: KeyLookup) -> Body:
         found = await maybe_await(started)
         if found is None:
-            return await self._find(command, find._replace(projection=None))
+            return await self._find(command)
         documents = await self.convert_to_batch(command, [document.body for document in found])
-        return _build_single_batch_response(command.namespace(find.collection), documents)
+        return _build_single_batch_response(find.namespace, documents)
 
     async def _find_any_chunk(self, command: MongoCommand, collection: str) -> Body:
         """Run the check for an empty bucket that PyMongo sends before every upload, for a caller with hidden files.
@@ -236,96 +190,112 @@ class ReadCommands:
         Try the chunks of the caller's first file, because the general path looks up all of its files.
         """
         file = await self._database.chunk_access.find_first_file(command.request, command.database, collection)
-        find = _Find(collection, {}, {"_id": 1}, 1)
-        response = await self._find(command, find._replace(filter={"files_id": {"$eq": file}}))
-        return response if response["cursor"]["firstBatch"] else await self._find(command, find)
+        response = await self._find(command, {"files_id": {"$eq": file}})
+        return response if response["cursor"]["firstBatch"] else await self._find(command)
 
-    async def _find_in_transaction(
-        self, reader: TransactionReader, command: MongoCommand, find: _Find, id: DocumentId
+    def _find_in_transaction(
+        self, command: MongoCommand, transaction: OpenTransaction, find: PreparedFind, spec: Any, normal: JsonValue
+    ) -> CommandResult:
+        """Run a find as a read by id if its filter leads to one document, and otherwise as a query."""
+        reader, is_by_filter = self._reader_of(transaction), find.has_only_filter and type(spec) is dict
+        if is_by_filter and len(spec) == 1 and (id := extract_filter_id(spec)) is not None:
+            return self._get_in_transaction(reader, command, find, id, None)
+        filter_, takes_any = None if spec is None else prepare_filter(spec, normal=normal), find.size.limit == 1
+        if is_by_filter and filter_ is not None and (takes_any or extract_filter_id(normal) is not None):
+            is_brief = filter_.is_brief or can_run_inline(normal)
+            if is_brief and (id := reader.find_key(find.collection, filter_, takes_any=takes_any)) is not None:
+                return self._get_in_transaction(reader, command, find, id, filter_)
+        if not transaction.has_unsharded_snapshot:
+            return self._find(command)
+        return self._start_find(command, reader, find, spec, filter_)
+
+    async def _get_in_transaction(
+        self,
+        reader: TransactionReader,
+        command: MongoCommand,
+        find: PreparedFind,
+        id: DocumentId,
+        filter_: Filter | None,
     ) -> Body:
-        """Run a find without options as a read by id. `find.prepared` must be set, unless the filter has only `_id`."""
-        collection, found = find.collection, None
-        is_binary = find.prepared is None and not contains_string(id)
-        if is_binary or not await reader.default_collation(command.request, collection):
+        """Run a find without options as a read by id. `filter_` is None if the filter has only `_id`."""
+        found, is_binary = None, filter_ is None and not contains_string(id)
+        if is_binary or not await reader.default_collation(command.request, find.collection):
             with suppress(IsView):
-                found = await reader.find_by_id(command.request, collection, id, find.prepared)
+                found = await reader.find_by_id(command.request, find.collection, id, filter_)
         if found is None:
-            # Safety: look up the transaction again, because it may have ended during the wait.
-            again = find._replace(projection=None, transaction=self._transactions.get_for_running_command(command))
-            return await maybe_await(self._start_find(command, again))
-        return _build_single_batch_response(command.namespace(collection), await self.convert_to_batch(command, found))
+            return await self._find(command)
+        return _build_single_batch_response(find.namespace, await self.convert_to_batch(command, found))
 
-    def _start_find(self, command: MongoCommand, find: _Find, normal: JsonValue = None) -> CommandResult:
-        """Fast path of `_find`. It needs no task and no cursor if the first slice reads the whole result.
-
-        `normal` is the normal form of the filter, if the caller has computed it.
-        """
-        if not _can_start_inline(command, find.transaction):
-            return self._find(command, find)
-        collection, limit, filter_ = find.collection, find.limit, find.prepared
-        sort = command.get_json("sort") if "sort" in command.body else None
-        body, size = _build_find_body(command, find.filter, sort, find.projection), _parse_find_size(command, limit)
-        if filter_ is None and normal is not None:
-            filter_ = prepare_filter(find.filter, normal=normal)
-        is_last_page = size.batch != 0 and (size.is_single or limit == size.first)
-        request = requests.parse_find(body, size.first, BATCH_BYTES, is_last_page=is_last_page, filter=filter_)
-        started = paging = None
-        if size.batch != 0:
-            paging = find_paging(request.query, limit or NO_LIMIT, is_single=size.is_single)
-            read = PreparedRead.from_request(request, answers.make_find_work, paging)
-            started = self._start_query(command, find.transaction, collection, read)
-        if type(started) is FindResult and (response := self._try_respond_inline(command, collection, size, started)):
+    def _start_find(
+        self,
+        command: MongoCommand,
+        reader: TransactionReader | None,
+        find: PreparedFind,
+        spec: JsonValue,
+        filter_: Filter | None,
+    ) -> CommandResult:
+        """Bind a prepared find to its filter, which is given both as it is written and parsed, and start it."""
+        read = find.read if filter_ is None else find.read.with_filter(spec, filter_)
+        if find.computes_fields or read.query.filter.uses_expressions or command.request.caller is not None:
+            # All pages must read the same `$$NOW`, also in a row filter.
+            self.get_command_time_ms(command)
+        started = self._start_query(command, reader, find.collection, read)
+        if type(started) is FindResult and (response := self._try_respond_inline(find, started)):
             return response
-        if started is None and command.is_in_transaction:
+        if started is None and reader is not None:
             # A later page may have to see buffered writes, for which the request must state its collation.
-            return self._find(command, find)
-        if started is None and size.batch != 0:
-            return self._continue_find(command, collection, request, size, paging)
-        return self._open_find_cursor(command, collection, request, size, started)
+            return self._find(command)
+        request = ReadRequest(read.query, kind="find", body=read.value.body)
+        if started is None:
+            return self._continue_find(command, find, request, read.paging)
+        return self._open_find_cursor(command, find.collection, request, find.size, started)
 
     async def _continue_find(
-        self, command: MongoCommand, name: str, request: ReadRequest[FindQuery], size: _FindSize, paging: Paging | None
+        self, command: MongoCommand, find: PreparedFind, request: ReadRequest[FindQuery], paging: Paging | None
     ) -> Body:
         """Run a find through the general query path, after the caller has tried the fast path without success."""
-        work = answers.make_find_work
+        name, work = find.collection, answers.make_find_work
         try:
             page = await self.run_query(command, command.database, name, request, work, paging, has_missed=True)
         except IsView:
-            return await self._find_on_view(command, name, request, size)
+            return await self._find_on_view(command, name, request, find.size)
         page = page or _build_complete_result([])
-        response = self._try_respond_inline(command, name, size, page)
-        return response or await self._open_find_cursor(command, name, request, size, page)
+        response = self._try_respond_inline(find, page)
+        return response or await self._open_find_cursor(command, name, request, find.size, page)
 
-    def _try_respond_inline(self, command: MongoCommand, name: str, size: _FindSize, page: FindResult) -> Body | None:
+    def _try_respond_inline(self, find: PreparedFind, page: FindResult) -> Body | None:
         """Return the response to a find if its first page is short and also its last, so that it needs no cursor."""
-        is_last = page.rest is None and (page.after is None or size.is_single or len(page.documents) == size.limit)
-        batch = self._converter.try_convert_inline(page.documents) if is_last else None
-        return None if batch is None else _build_single_batch_response(command.namespace(name), batch)
+        documents, after, _, rest = page
+        is_last = rest is None and (after is None or find.size.is_single or len(documents) == find.size.limit)
+        batch = self._converter.try_convert_inline(documents) if is_last else None
+        return None if batch is None else _build_single_batch_response(find.namespace, batch)
 
     def _start_query(
-        self, command: MongoCommand, transaction: OpenTransaction | None, collection: str, read: PreparedRead[T]
+        self, command: MongoCommand, reader: TransactionReader | None, collection: str, read: PreparedRead[T]
     ) -> MaybeAwaitable[T] | None:
-        """Fast path of `run_query`: see `QueryResultStore.query_fast_path`."""
-        self.get_command_time_ms(command)
-        if transaction is not None:
-            return self._reader_of(transaction).start_query(command.request, collection, read)
-        return self._database.query_fast_path(command.request, command.database, collection, read, max_time_ms=None)
+        """Fast path of `run_query`: see `QueryResultStore.query_fast_path`. `reader` is that of its transaction."""
+        if reader is not None:
+            return reader.start_query(command.request, collection, read)
+        return self._database.query_fast_path(command.request, command.database, collection, read, None)
 
-    async def _find(self, command: MongoCommand, find: _Find) -> Body:
-        asked, collection, filter_ = command.body, find.collection, find.filter
-        sort = command.get_json("sort") if "sort" in asked else None
-        if sort is not None or "hint" in asked:
-            sort = effective_sort(sort, asked.get("hint"))
+    async def _find(self, command: MongoCommand, filter_: JsonValue = None) -> Body:
+        """The general path of a find. `filter_` replaces the command's filter."""
+        asked, collection = command.body, command.collection_name()
+        filter_, projection = filter_ or command.get_json("filter"), command.get_json("projection")
+        if "let" in asked:
+            variables = command.evaluate_variables(self.get_command_time_ms(command))
+            filter_ = variables.substitute_in_filter(filter_)
+            projection = variables.substitute_in_projection(projection)
+        size, sort = parse_find_size(asked), effective_sort(command.get_json("sort"), asked.get("hint"))
         if "hint" in asked or "min" in asked or "max" in asked:
             filter_ = await self._hints.restrict_filter(command, collection, filter_)
         if not sort and "hint" in asked:
             sort = await self._hints.resolve_sort(command, collection)
-        body = _build_find_body(command, filter_, sort, find.projection)
+        body = build_find_body(asked, filter_, sort, projection)
         if "hint" in asked:
             body["hint"] = await self._hints.resolve_name(command, collection)
         if not TAILABLE_OPTIONS.isdisjoint(asked) and _is_tailable(command):
             body["tail"] = True
-        size = _parse_find_size(command, find.limit)
         parse = partial(requests.parse_find, limit=size.first, bytes_max=BATCH_BYTES)
         request = await self._parse_request(command, collection, parse, body)
         return await self._open_find_cursor(command, collection, request, size)
@@ -335,7 +305,7 @@ class ReadCommands:
         command: MongoCommand,
         collection: str,
         request: ReadRequest[FindQuery],
-        size: _FindSize,
+        size: FindSize,
         started: MaybeAwaitable[FindResult | None] = None,
     ) -> Body:
         namespace = command.namespace(collection)
@@ -358,7 +328,7 @@ class ReadCommands:
             return await self._find_on_view(command, collection, request, size)
 
     async def _find_on_view(
-        self, command: MongoCommand, collection: str, request: ReadRequest[FindQuery], size: _FindSize
+        self, command: MongoCommand, collection: str, request: ReadRequest[FindQuery], size: FindSize
     ) -> Body:
         """Run a find as a pipeline, so that its result is computed once for all batches."""
         reject_text_on_view(request.kind, request.query)
@@ -536,7 +506,8 @@ class ReadCommands:
             # filter.
             return self._aggregate(command, collection, pipeline)
         read = PreparedRead.from_request(request, answers.make_aggregate_work, FIRST_PAGE_SIZE)
-        started = self._start_query(command, transaction, collection, read)
+        reader = None if transaction is None else self._reader_of(transaction)
+        started = self._start_query(command, reader, collection, read)
         if type(started) is FindResult and started.rest is None and size != 0:
             is_last = len(started.documents) <= (size or FIRST_BATCH_DOCUMENTS)
             if is_last and (batch := self._converter.try_convert_inline(started.documents)) is not None:
@@ -725,47 +696,18 @@ def _are_few_plain_scalars(values: list[Any]) -> bool:
     return len(values) <= INLINE_SCALARS_MAX and {dict, list}.isdisjoint(map(type, values))
 
 
-def _has_no_lookups(command: MongoCommand) -> bool:
-    if command.reads_snapshot or command.size > QUERY_PARSED_AT_ONCE_BYTES_MAX:
-        return False
-    return OPTIONS_NEEDING_LOOKUP.isdisjoint(command.body)
-
-
 def _can_start_inline(command: MongoCommand, transaction: OpenTransaction | None) -> bool:
-    """Return whether a read can be parsed on the event loop, and needs no lookup before it runs."""
-    return _has_no_lookups(command) and (transaction is None or transaction.has_unsharded_snapshot)
+    """Return whether a pipeline can be parsed on the event loop, and needs no lookup before it runs."""
+    if command.reads_snapshot or not command.is_short or not PIPELINE_OPTIONS_NEEDING_LOOKUP.isdisjoint(command.body):
+        return False
+    return transaction is None or transaction.has_unsharded_snapshot
 
 
-def _is_check_for_chunks(command: MongoCommand, collection: str) -> bool:
-    is_plain = _has_no_lookups(command) and {"sort", "skip", "batchSize"}.isdisjoint(command.body)
-    return (
-        is_plain
-        and not command.is_in_transaction
-        and follows_files(command.request, Verb.READ, command.database, collection)
-    )
-
-
-def _build_find_body(
-    command: MongoCommand, filter_: JsonValue, sort: JsonValue, projection: JsonValue
-) -> dict[str, Any]:
-    body: dict[str, Any] = {} if filter_ is None else {"filter": filter_}
-    if sort:
-        body["sort"] = sort
-    if projection:
-        body["projection"] = projection
-    if "skip" in command.body and (skip := command.get_integer("skip", 0)):
-        body["skip"] = skip
-    return body
-
-
-def _parse_find_size(command: MongoCommand, limit: int) -> _FindSize:
-    is_single = "singleBatch" in command.body and command.get_flag("singleBatch")
-    size = _parse_batch_size(command.body) if "batchSize" in command.body else None
-    if is_single and size is None:
-        size = limit or None
-    return _FindSize(
-        limit, size, min(size or FIRST_BATCH_DOCUMENTS, limit or LIST_LIMIT_MAX, LIST_LIMIT_MAX), is_single
-    )
+def _is_check_for_chunks(command: MongoCommand, find: PreparedFind) -> bool:
+    """Return whether a find without a filter is the check of `_find_any_chunk`."""
+    if command.is_in_transaction or find.size.limit != 1 or find.read.value.body != {"projection": {"_id": 1}}:
+        return False
+    return follows_files(command.request, Verb.READ, command.database, find.collection)
 
 
 def _build_complete_result(documents: list[bytes]) -> FindResult:
@@ -810,14 +752,6 @@ def _is_tailable(command: MongoCommand) -> bool:
     if is_tailable and command.reads_snapshot:
         raise CommandRefused("a tailable cursor cannot have the read concern snapshot", INVALID_OPTIONS)
     return is_tailable
-
-
-def _has_only_filter(body: Body) -> bool:
-    """Return whether a find has only a filter, and no option that changes the order or form of the result."""
-    for option in OPTIONS_NEEDING_PLAN.intersection(body):
-        if _parse_batch_size(body) == 0 if option == "batchSize" else body[option]:
-            return False
-    return "collation" not in body
 
 
 def _insert_sort_stage(pipeline: list[Any], order: JsonValue) -> list[Any]:

@@ -1,6 +1,7 @@
 """Code shared by the read commands.
 
-cursors        open cursors, their limits and their expiry
+cursors            open cursors, their limits and their expiry
+finds              the options of a find, prepared once for all requests that repeat them
 snapshot_sessions  reads with the read concern `snapshot`
-without_input  pipelines that read no collection
+without_input      pipelines that read no collection
 """

@@ -100,7 +100,8 @@ class ShapedFilter(Filter):
         if type(outer) is not ShapedFilter:
             return super().restrict_to(outer)
         # Combine the two shapes, so that all users whose row filters have the same shape share a cached plan.
-        template, shape = self._template.restrict_to(outer._template), (outer.shape, "restricts", self.shape)
+        slot = get_slot(shape := (outer.shape, "restricts", self.shape))
+        template = slot.entry = slot.entry or self._template.restrict_to(outer._template)
         return ShapedFilter(template, shape, outer.values + self.values, None, False)
 
 

@@ -12,8 +12,8 @@ cache entry is found and filled in without building the filter's syntax tree.
 
 A cached plan is known to be good only if it reads nothing but the result. Any other plan is used *on trial*: if the
 query does much more work than the one that was planned, `replan_if_misjudged` runs it again from the start with a new
-plan, and the shape is not cached any more. A write or a join cannot start again, so it first checks that the ranges of
-the plan have few entries.
+plan, and the shape is not cached any more. A join, or a write of many documents, cannot start again, so it first checks
+that the ranges of the plan have few entries.
 """
 
 from __future__ import annotations
@@ -90,6 +90,17 @@ class PlanCache:
 
     hits: Tally
     misses: Tally
+
+    def look_up(self, wanted: PlanRequirements, reader: DocumentReader) -> tuple[CacheEntry | None, Plan | None]:
+        """Return the entry and the plan for a `ShapedFilter`. The caller must give up a plan that does much work."""
+        filter: Any = wanted.filter
+        return _bind_entry(
+            (filter.shape, self.describe_frame(wanted, reader, True)), reader, filter, filter.values, None
+        )
+
+    def describe_frame(self, wanted: PlanRequirements, reader: DocumentReader, allows_trial: bool) -> object:
+        """Return the part of a cache key that does not describe the filter."""
+        return self, reader.epoch, wanted.row_count and wanted.row_count.bit_length(), allows_trial, _FRAME_OF(wanted)
 
 
 class QueryShape:
@@ -283,7 +294,7 @@ class _IndexChoice(FrozenRecord, frozen=True):
 _variant_of: Final = attrgetter("is_bounded", "bounded_count", "is_exact", "are_points", "order", "searched_paths")
 
 
-class _CacheEntry(FrozenRecord, frozen=True):
+class CacheEntry(Record):
     key: tuple[object, ...]
     indexes: tuple[IndexDefinition, ...]
     """The indexes among which the plan was chosen. A definition changes when a field gets its first array."""
@@ -291,6 +302,8 @@ class _CacheEntry(FrozenRecord, frozen=True):
     """None if the shape cannot be cached, or if its template has failed a trial."""
     work_max: int | None = None
     """How many keys and documents a trial may examine, or None if the template needs no trial."""
+    runs_to_skip: int = 0
+    """How many of the next finds do not try to run as short ones: see `reads.short`."""
 
 
 class PlanReuse(Record):
@@ -303,16 +316,16 @@ class PlanReuse(Record):
     """If True, always run the planner, and consult the cache only to set `is_prepared`."""
     is_prepared: bool = False
     """Whether the cache had the plan for the request's own collection."""
-    _trial: _CacheEntry | None = None
-    _candidate: tuple[_CacheEntry, Plan] | None = None
+    _trial: CacheEntry | None = None
+    _candidate: tuple[CacheEntry, Plan] | None = None
     """A newly chosen plan. It is cached at the end of the request, when its work is known."""
 
     def find_plans(self, wanted: PlanRequirements, reader: DocumentReader, choose: PlanChooser) -> list[Plan]:
         """Return the cached plan for a query, or else the plans from `choose`, of which the first is then cached."""
-        filter, row_count = wanted.filter, wanted.row_count
+        filter = wanted.filter
         # An expression may fail for a document that only one of two plans examines.
         allows_trial = self.allows_trials and not wanted.is_join and not filter.uses_expressions
-        frame = self.cache, reader.epoch, row_count and row_count.bit_length(), allows_trial, _FRAME_OF(wanted)
+        frame = self.cache.describe_frame(wanted, reader, allows_trial)
         entry = plan = shape = None
         if type(filter) is ShapedFilter:
             entry, plan = _bind_entry((filter.shape, frame), reader, filter, filter.values, None)
@@ -339,7 +352,7 @@ class PlanReuse(Record):
             self._offer(_build_entry(plans[0], shape, frame, reader), plans[0], filter, is_ideal, allows_trial)
         return plans
 
-    def _offer(self, entry: _CacheEntry, plan: Plan, filter: Filter, is_ideal: bool, allows_trial: bool) -> None:
+    def _offer(self, entry: CacheEntry, plan: Plan, filter: Filter, is_ideal: bool, allows_trial: bool) -> None:
         """Cache a new plan, immediately if it is the best for any values (`is_ideal`).
 
         If the request could restart after a bad plan (`allows_trial`), any other plan is cached when the request ends
@@ -378,39 +391,39 @@ class PlanReuse(Record):
                     return
             finally:
                 steps.close()
-            _store(_CacheEntry(trial.key, trial.indexes))
+            _store(CacheEntry(trial.key, trial.indexes))
             self.allows_trials, self._trial, budget.costs = False, None, None
 
 
 def _bind_entry(
     key: tuple[object, ...], reader: DocumentReader, filter: Filter, values: Sequence[Any], shape: QueryShape | None
-) -> tuple[_CacheEntry | None, Plan | None]:
+) -> tuple[CacheEntry | None, Plan | None]:
     """Return the cache entry for `key` and its plan for `values`. Ignore an entry if the indexes have changed."""
-    entry: _CacheEntry | None = get_slot(hash(key)).entry
+    entry: CacheEntry | None = get_slot(hash(key)).entry
     if entry is None or entry.key != key or entry.indexes != reader.indexes:
         return None, None
     return entry, None if entry.template is None else entry.template.bind(filter, values, shape)
 
 
-def _build_entry(plan: Plan, shape: QueryShape, frame: object, reader: DocumentReader) -> _CacheEntry:
+def _build_entry(plan: Plan, shape: QueryShape, frame: object, reader: DocumentReader) -> CacheEntry:
     filter = shape.wanted.filter
     structure: object = shape.structure
     template = _build_template(plan, shape, shape.map_sources())
     if template is None:
-        return _CacheEntry((structure, frame), reader.indexes, _choice_of(plan))
+        return CacheEntry((structure, frame), reader.indexes, _choice_of(plan))
     if isinstance(filter, ShapedFilter) and shape.is_plain and template.needs_only_values:
         assert len(shape.leaves) == len(filter.values), filter.shape
         structure = filter.shape
-    return _CacheEntry((structure, frame), reader.indexes, template._replace(undecided=shape.find_undecided(plan)))
+    return CacheEntry((structure, frame), reader.indexes, template._replace(undecided=shape.find_undecided(plan)))
 
 
-def _store_candidate(entry: _CacheEntry, plan: Plan, budget: QueryBudget) -> None:
+def _store_candidate(entry: CacheEntry, plan: Plan, budget: QueryBudget) -> None:
     # Another plan may have run, such as the winner of a race.
     if budget.costs is not None and budget.costs.plan is plan and (work := _count_work(budget)) <= TRIAL_WORK_MAX:
         _store(entry._replace(work_max=TRIAL_WORK_FACTOR * work + TRIAL_WORK_SLACK))
 
 
-def _store(entry: _CacheEntry) -> None:
+def _store(entry: CacheEntry) -> None:
     # The slot is found by the hash, so that a lookup does not retain a long key.
     if len(repr(entry.key)) <= KEY_CHARS_MAX:
         get_slot(hash(entry.key)).entry = entry

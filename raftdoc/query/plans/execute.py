@@ -9,7 +9,7 @@ Source: Boncz, Zukowski and Nes, "MonetDB/X100: Hyper-Pipelining Query Execution
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from operator import itemgetter
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
@@ -86,7 +86,7 @@ class RowSkipper(Record):
     last_row: MatchedRow | None = None
     """The last skipped row that was fetched. It may have metadata that the stored document lacks."""
 
-    def skip_entries(self, chunks: Iterator[list[Any]]) -> Iterator[list[Any]]:
+    def skip_entries(self, chunks: Iterable[list[Any]]) -> Iterator[list[Any]]:
         """Yield the chunks of entries or id keys, without the leading items that have to be skipped."""
         for chunk in chunks:
             if count := min(self.left, len(chunk)):
@@ -160,7 +160,7 @@ def run_plan(
         return fetch_matching_rows(chunks, plan, reader, predicate, counters, skip, sink)
     counters.begin_plan(plan)
     predicate = predicate if plan.needs_predicate else None
-    batches = _read_by_id(plan, after, row_count, reader, predicate, counters)
+    batches = read_by_id(plan, after, row_count, reader, predicate, counters)
     if predicate is None and skip is not None and skip.left:
         batches = skip.skip_batches(batches)
     return _match_batches(batches, plan, reader, predicate, counters, skip, sink)
@@ -384,7 +384,7 @@ def _rebuild_from_entry(entry: IndexEntry, plan: Plan) -> Document | None:
     return document
 
 
-def _read_by_id(
+def read_by_id(
     plan: Plan,
     after: CursorPosition | None,
     row_count: int | None,
@@ -392,6 +392,7 @@ def _read_by_id(
     predicate: BoundFilter | None,
     counters: QueryCounters,
 ) -> Iterator[Batch]:
+    """Return the batches of a plan that reads the documents themselves: by their ids, or in ranges of ids."""
     ranges = plan.ranges
     if after is not None:
         if after.kind not in ("q" if plan.reverse else "p", "s"):

@@ -182,7 +182,7 @@ def execute_find(
             # Documents that are examined from here on do not count for the query.
             counters.documents_max = None
             if not page.is_closed and may_have_more_rows(rows):
-                end = stamp_with_epoch(_row_position(row, query), reader.epoch)
+                end = position_after_row(row, query, reader.epoch)
             break
     yield new_tuple(FindResult, (page.finish(), end, ReadStats.from_counters(run.plan, counters), None))
 
@@ -320,14 +320,14 @@ def ordered_rows(
     return run, run.rows(query.after, skip, sink)
 
 
-def _row_position(row: MatchedRow, query: FindQuery) -> CursorPosition:
-    """Return the position of a row in the promised order, from which any plan can continue."""
-    position = row.position
-    if position.kind == "s":
-        return position
+def position_after_row(row: MatchedRow, query: FindQuery, epoch: int) -> CursorPosition:
+    """Return the position of a row in the promised order, from which any plan can continue in the same collection."""
+    kind, _, sort_key, id_key = row.position
+    if kind == "s":
+        return CursorPosition("s", epoch, sort_key, id_key)
     if query.sort is None:
-        return CursorPosition("p", 0, b"", position.id_key)
-    return CursorPosition("s", 0, query.sort.key(row.decode_document()), position.id_key)
+        return CursorPosition("p", epoch, b"", id_key)
+    return CursorPosition("s", epoch, query.sort.key(row.decode_document()), id_key)
 
 
 def check_cursor_epoch(after: CursorPosition | None, reader: DocumentReader) -> None:

@@ -89,6 +89,11 @@ def find_frame_slot(*frame: object) -> CacheSlot | None:
     return slot if slot.entry is not None or is_small_when_parsed(text, _CACHEABLE_OPERATORS) else None
 
 
+def is_small_frame(frame: object) -> bool:
+    """Return whether the parsed form of a frame of JSON values may be retained."""
+    return find_frame_slot(frame) is not None
+
+
 def prepare_pipeline(specs: Value, collation: Collation | None, collation_spec: Value) -> PreparedPipeline:
     """Parse a pipeline under a collation, which is given both parsed and as it is written.
 

@@ -95,6 +95,31 @@ class PipelineHead(FrozenRecord, frozen=True):
         rest = self.rest.stages
         return not rest or (len(rest) == 1 and type(rest[0]) is plain.Project)
 
+    def build_requirements(
+        self, query: Selection, context: EvaluationContext | None = None, *, is_join: bool = False
+    ) -> PlanRequirements:
+        """Return what the head needs from a plan. `query` has the head's filter, and the caller's row filter."""
+        row_count = None if self.limit is None else min(self.skip + self.limit, INTEGER_MAX)
+        paths = () if self.sort is None and self.needs.is_count_enough else None
+        return PlanRequirements(
+            query.filter, self.sort, row_count, paths, query.hint, skip=self.skip, context=context, is_join=is_join
+        )
+
+    def to_find_query(self, selection: Selection) -> FindQuery:
+        """Return the find that has the whole result in one page. Requires `is_find`."""
+        last = self.rest.stages[0] if self.rest.stages else None
+        return FindQuery(
+            filter=self.filter,
+            hint=selection.hint,
+            require_index=selection.require_index,
+            documents_max=selection.documents_max,
+            sort=self.sort,
+            projection=last.projection if type(last) is plain.Project else None,
+            limit=self.limit or INTEGER_MAX,
+            skip=self.skip,
+            is_last_page=True,
+        )
+
     def with_first_filters(self, filters: list[Filter]) -> PipelineHead:
         """Return the head of the same pipeline after a `$match` for each of these filters."""
         is_alone = len(filters) == 1 and self.filter is MATCH_ALL
@@ -203,11 +228,7 @@ class PipelineHeadRun:
         self._next = rest[0] if rest else None
         self._run: PlanExecution | None = None
         self._ends: GroupEndsSpec | None = None
-        row_count = None if head.limit is None else min(head.skip + head.limit, INTEGER_MAX)
-        paths = () if head.sort is None and head.needs.is_count_enough else None
-        self.wanted = PlanRequirements(
-            query.filter, head.sort, row_count, paths, query.hint, skip=head.skip, context=context, is_join=is_join
-        )
+        self.wanted = head.build_requirements(query, context, is_join=is_join)
         self.plans = self._choose_plans(explains=explains)
 
     @property
@@ -257,11 +278,8 @@ class PipelineHeadRun:
 
     def run_as_find(self) -> Iterator[bytes | None]:
         """Return the result of a pipeline that is only a find, as JSON, with pauses."""
-        head, projection = self._head, self._next.projection if type(self._next) is plain.Project else None
-        limit = head.limit or INTEGER_MAX
-        query = FindQuery(filter=self._query.filter, projection=projection, limit=limit, is_last_page=True)
-        page = PageBuilder(query, self._context)
-        return page.iter_documents(self.rows(RowSkipper(head.skip), page))
+        page = PageBuilder(self._head.to_find_query(self._query), self._context)
+        return page.iter_documents(self.rows(RowSkipper(self._head.skip), page))
 
     def choose_column_scan(self) -> ColumnarScan | None:
         """Return the columnar scan, or None if the read should use its ordinary plan."""

@@ -9,18 +9,22 @@ The body has already been validated, so parsing it again raises no new error.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from types import MappingProxyType
 from typing import Any, Final, Generic, NamedTuple
 
+from raftdoc.document import JsonValue
 from raftdoc.primitives.records import Record
 from raftdoc.query.context import EvaluationContext
+from raftdoc.query.filters.filter import Filter
+from raftdoc.query.filters.shapes import ShapedFilter
 from raftdoc.query.plans.execute import new_tuple
 from raftdoc.query.plans.inline_cost import can_run_inline
 from raftdoc.query.plans.position_token import decode_position
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.answers import ReadSteps, ReadWork, ResultT
-from raftdoc.query.reads.find import FindQuery
+from raftdoc.query.reads.find import FindQuery, execute_find
 from raftdoc.query.reads.long_finds import make_long_find_work
 from raftdoc.query.reads.paging import Paging
 from raftdoc.query.reads.requests import AggregateQuery, Query, ReadRequest, ViolationsQuery
@@ -83,6 +87,17 @@ class PreparedRead(Record, Generic[ResultT]):
             page = PageOverride(None if query.after is None else query.after.encode(), query.limit, 0)
         value = new_tuple(ReadSpec, (request.kind, request.body, page, request.pending))
         return cls(work(query) if paging is None else _PAGED_WORK[request.kind](query, paging), value, query, paging)
+
+    def with_filter(self, spec: JsonValue, filter: Filter) -> PreparedRead[Any]:
+        """Return this find, which has no filter and no collation, with a filter: as it is written, and parsed."""
+        query, paging, (kind, body, page, pending) = self.query, self.paging, self.value
+        body = {"filter": spec, **body}
+        if type(filter) is ShapedFilter or requests.is_independent_of_frame(filter):
+            query = query._replace(filter=filter, is_known_brief=query.is_known_brief and filter.is_brief)
+            work = partial(execute_find, query) if paging is None else make_long_find_work(query, paging)
+            return PreparedRead(work, new_tuple(ReadSpec, (kind, body, page, pending)), query, paging)
+        whole = requests.parse_find(body, query.limit, query.bytes_max, is_last_page=query.is_last_page, filter=filter)
+        return PreparedRead.from_request(whole, answers.make_find_work, paging)
 
     @property
     def can_run_inline(self) -> bool:

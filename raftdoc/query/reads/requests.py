@@ -149,8 +149,7 @@ def parse_find(
     if (exact := body.get("exact_filter")) is not None:
         filter = filter.restrict_to(parse_filter(exact, "/exact_filter").validate_for_request())
     is_brief = filter.is_brief or (exact is None and can_run_inline(filter.spec))
-    # A search gives the frame metadata to read, and an expression rules out a positional projection.
-    is_independent = filter.text is None and filter.spatial is None and not filter.uses_expressions
+    is_independent = is_independent_of_frame(filter)
     if frame is None or not is_independent:
         filter, frame = _parse_find_frame(body, filter, collation)
         if slot is not None and is_independent:
@@ -173,6 +172,12 @@ def parse_find(
         bytes_max=bytes_max,
     )
     return ReadRequest(query, _parse_max_time_ms(body) if "max_time_ms" in body else None, cursor, "find", body)
+
+
+def is_independent_of_frame(filter: Filter) -> bool:
+    """Return whether the sort and the projection of a find are parsed in the same way with and without its filter."""
+    # A search gives the frame metadata to read, and an expression rules out a positional projection.
+    return filter.text is None and filter.spatial is None and not filter.uses_expressions
 
 
 def _parse_find_frame(body: Body, filter: Filter, collation: Collation | None) -> tuple[Filter, _FindFrame]:

@@ -47,7 +47,7 @@ def sort_top_rows(
     if after is None and presorted is None:
         batch, is_full = yield from _take_batch(rows)
         if not is_full and len(batch) <= FEW_ROWS_MAX:
-            yield from _sort_few_rows(batch, sort)
+            yield from sort_few_rows(batch, sort)
             return
         rows = chain(batch, rows)
     last_key = b"" if after is None else after.first + after.id_key
@@ -74,7 +74,7 @@ def sort_top_rows(
     yield from _iter_sorted_rows(sorter, reader)
 
 
-def _sort_few_rows(rows: list[MatchedRow], sort: Sort) -> list[MatchedRow]:
+def sort_few_rows(rows: list[MatchedRow], sort: Sort) -> list[MatchedRow]:
     """Sort rows without a sorter, which would cost more to set up. Their positions sort like their keys."""
     placed = [
         MatchedRow(
