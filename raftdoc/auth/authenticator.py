@@ -120,6 +120,11 @@ class Authenticator:
         return self._directory.is_open
 
     @property
+    def _is_unsure_of_users(self) -> bool:
+        """Whether this node knows no user, but has not caught up with the catalog since it started."""
+        return not (self._directory.is_open or self._directory.catalog.access.users)
+
+    @property
     def session_cookie_name(self) -> str:
         """The name of the session cookie. It is specific to the cluster, because several clusters may share a host."""
         return f"raftdoc-{sha256(str(self._directory.catalog.cluster_id).encode()).hexdigest()[:12]}"
@@ -150,7 +155,7 @@ class Authenticator:
         if self.secrets and credential.secret.startswith(CLUSTER_TOKEN_PREFIX):
             # The cluster secret is not in the catalog, so it does not matter whether this node's access state is stale.
             return self._authenticate_locally(credential, address, deadline_ns)
-        if not self.is_access_state_fresh():
+        if not self.is_access_state_fresh() or self._is_unsure_of_users:
             return self._refresh_and_authenticate(credential, address, deadline_ns)
         return self._authenticate_locally(credential, address, deadline_ns)
 
@@ -173,6 +178,9 @@ class Authenticator:
     async def _refresh_and_authenticate(self, credential: Credential, address: str, deadline_ns: int) -> Caller | None:
         """Catch up on the access changes that this node has missed, then authenticate."""
         await self.refresh_access_state(deadline_ns)
+        if self._is_unsure_of_users:
+            # Safety: a node can have heard from the leader without having applied the entry of the first user.
+            await self._router.read_barrier(CATALOG_GROUP, deadline_ns)
         if not self._directory.catalog.access.users:
             return None
         caller = self._authenticate_locally(credential, address, deadline_ns)

@@ -9,10 +9,12 @@ from pathlib import Path
 import pytest
 
 from raftdoc.auth.accounts import UserChange
+from raftdoc.auth.authenticator import NO_CREDENTIAL
 from raftdoc.errors import RaftdocError, Unfinished
 from raftdoc.ids import CATALOG_GROUP, TERM_BLOCK, NodeId, Term
 from raftdoc.limits import MIB
 from raftdoc.raft.messages import HardState
+from raftdoc.routing.fast_path import maybe_await
 from raftdoc.routing.requests import Consistency
 from raftdoc.statemachine.catalog.records import LOST_SHARDS_FIELD
 from raftdoc.storage.log.log import LogRecord, SharedLog
@@ -120,3 +122,12 @@ async def test_node_that_missed_the_first_user_is_ready_only_once_it_knows_that_
         while database.unready_reasons():  # noqa: ASYNC110  # virtual time
             await asyncio.sleep(0.0001)
         assert not database.access.is_open
+
+
+async def test_a_starting_node_of_a_cluster_without_users_does_not_ask_for_a_login() -> None:
+    async with InProcessCluster() as cluster:
+        gate = cluster.database(N1).access
+        await cluster.wait_until("it has heard from the leader", gate.is_access_state_fresh)
+        # As in the moment before the node has applied the first entries of the catalog.
+        cluster.processes[N1].directory.is_open = False
+        assert await maybe_await(gate.authenticate(NO_CREDENTIAL, "127.0.0.1", cluster.request().deadline_ns)) is None
