@@ -43,7 +43,7 @@ from raftdoc.query.reads.answers import FindResult, ReadSteps, ReadWork
 from raftdoc.query.reads.paging import RemainingRows
 from raftdoc.query.reads.prepared import PreparedRead, ReadSpec, needs_default_collation
 from raftdoc.query.reads.requests import GetManyQuery
-from raftdoc.query.reads.short import may_be_short, read_short_result
+from raftdoc.query.reads.short import may_be_short, read_short_result, try_short_first
 from raftdoc.query.sharded.share import ShardResponse
 from raftdoc.query.spill import RequestSpillFiles, SpillFile, SpillStore
 from raftdoc.read_sets.dependencies import joined_collections, uses_synonyms
@@ -60,7 +60,6 @@ from raftdoc.statemachine.database_machine import DatabaseMachine
 from raftdoc.statemachine.draft import Draft
 from raftdoc.statemachine.outcome import Outcome
 from raftdoc.statemachine.reader import DatabaseReader
-from raftdoc.transport.tasks import ensure_task
 
 ResultT = TypeVar("ResultT")
 Ts = TypeVarTuple("Ts")
@@ -171,6 +170,8 @@ class QueryRunner:
             if documents.has_collation and (takes_default if read is None else needs_default_collation(*read[:2])):
                 raise DefaultCollation.for_name(collection)
             start = partial(self._start_read, partial(work, documents, context), read, budget, can_restart)
+            if machine is None and budget.on_loop and isinstance(work, PreparedRead) and may_be_short(work):
+                start = partial(try_short_first, work, documents, self._plan_cache, budget, start)
             steps = start() if route is None else self._start_in_shard(request, reader, collection, start)
             answer = None
             try:
@@ -507,7 +508,8 @@ class QueryRunner:
             return answer
         if reader is not None:
             reader.pin()
-            await ensure_task()
+            # A caller that has started the query eagerly may not await it yet, so suspend before taking any lock.
+            await asyncio.sleep(0)
         return await self._run_remaining_slices(steps, budget, deadline_ns, cancellation)
 
     def _run_first_slice(

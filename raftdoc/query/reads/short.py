@@ -8,7 +8,7 @@ it again. Both read through the same entry scans, selectors and projections, and
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from operator import itemgetter
 from typing import Any, Final
 
@@ -27,6 +27,7 @@ from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.position_token import CursorPosition
 from raftdoc.query.plans.requirements import PlanRequirements
 from raftdoc.query.reader import DocumentReader
+from raftdoc.query.reads.answers import ReadSteps
 from raftdoc.query.reads.find import FindQuery, FindResult, ReadStats, build_plan_requirements, position_after_row
 from raftdoc.query.reads.paging import NO_LIMIT, Paging
 from raftdoc.query.reads.prepared import PreparedRead
@@ -62,6 +63,22 @@ def read_short_result(
     query = apply_row_filter(head.to_find_query(read.query.selection), reader)
     query.bytes_max = paging.bytes_max
     return _read_with_cached_plan(query, head.build_requirements(query), reader, cache, budget, paging.limit)
+
+
+def try_short_first(
+    read: PreparedRead[Any],
+    reader: DocumentReader,
+    cache: PlanCache,
+    budget: QueryBudget,
+    start: Callable[[], ReadSteps[Any]],
+) -> ReadSteps[Any]:
+    """Yield the result of `read_short_result` as the only step, or else the steps of the general executor."""
+    if (result := read_short_result(read, reader, cache, budget)) is not None:
+        yield result
+        return
+    budget.costs = None
+    yield None
+    yield from start()
 
 
 def _read_with_cached_plan(
