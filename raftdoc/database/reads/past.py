@@ -7,16 +7,18 @@ documents from the former shards, and keeps those that would belong to it now.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Generator, Sequence
+from collections.abc import Awaitable, Generator, Iterator, Sequence
 from contextlib import ExitStack, closing
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 from raftdoc.cluster.services import NodeServices
 from raftdoc.document.shard_hash import HashRange
 from raftdoc.errors import Compacted, Resharded
 from raftdoc.ids import GroupId
+from raftdoc.limits import NS_PER_US
 from raftdoc.node.replica import Replica
 from raftdoc.query.context import QueryBudget
+from raftdoc.routing.cancellation import Cancellation
 from raftdoc.routing.directory import database_machine
 from raftdoc.routing.requests import Request
 from raftdoc.routing.rpc.encoding import RpcKind, passthrough
@@ -42,9 +44,17 @@ No documents are read for it, but the group's history is still searched for a dr
 EXPIRED_DETAIL: Final = "the history no longer reaches back to that time"
 
 
+class StepRunner(Protocol):
+    """Runs a long computation in time slices: see `QueryRunner.run_steps`."""
+
+    def __call__(
+        self, steps: Iterator[T | None], budget: QueryBudget, deadline_ns: int, cancellation: Cancellation | None
+    ) -> Awaitable[T]: ...
+
+
 class PastReads:
-    def __init__(self, services: NodeServices, run_steps: Callable[..., Awaitable[Any]]) -> None:
-        """`run_steps` runs a long computation in time slices, as `QueryRunner.run_steps` does for queries."""
+    def __init__(self, services: NodeServices, run_steps: StepRunner) -> None:
+        self._replicas = services.node.replicas
         self._directory = services.directory
         self._router = services.router
         self._dispatcher = services.dispatcher
@@ -147,10 +157,13 @@ class PastReads:
             return await self._run_in_thread(request, steps)
 
     async def _run_in_thread(self, request: Request, steps: Generator[T | None]) -> T:
-        with closing(steps):
-            budget = QueryBudget(on_loop=False)
-            result: T = await self._run_steps(steps, budget, request.deadline_ns, request.shard, request.cancellation)
-        return result
+        budget = QueryBudget(on_loop=False)
+        try:
+            return await self._run_steps(steps, budget, request.deadline_ns, request.cancellation)
+        finally:
+            steps.close()
+            if request.shard is not None and (replica := self._replicas.get(request.shard)) is not None:
+                replica.served_us += budget.spent_ns // NS_PER_US
 
 
 def list_layouts_after(record: DatabaseRecord, time: int) -> list[PastLayout]:
