@@ -53,6 +53,10 @@ class WriterLines:
         self._lease_ns = lease_ns
         self._counts = Counter[ContentionKey]()
         self._holders: dict[ContentionKey, TurnHolder] = {}
+        """The last writer that got a turn in each queue, for as long as this node has writers in that queue.
+
+        The next writer needs a moment to wake up. Without an entry meanwhile, a newcomer would overtake the queue.
+        """
         self.writing: set[ContentionKey] = set()
         """The documents that writers have found and are writing, until the first of their commands returns."""
 
@@ -94,9 +98,8 @@ class WriterLines:
                 self._holders[subject] = holder
             yield
         finally:
-            if self._holders.get(subject) is holder:
-                self._holders.pop(subject, None)
             self._counts[subject] -= 1
             if not self._counts[subject]:
                 del self._counts[subject]
+                self._holders.pop(subject, None)
             self._waits.release(writer)

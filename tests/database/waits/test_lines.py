@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
-from raftdoc.database.waits.lines import WriterLines
+from raftdoc.database.waits.lines import TurnHolder, WriterLines
 from raftdoc.errors import DeadlineExceeded
 from tests.database.virtual_time import let_pass
 from tests.database.world import InProcessCluster
@@ -77,3 +77,15 @@ async def test_a_writer_that_times_out_in_the_line_reports_not_applied(world: In
             async with writers.take_turn(world.request(timeout_ms=0), JOBS):
                 raise AssertionError("it is another's turn")
         assert late.value.outcome == "not_applied"
+
+
+async def test_newcomers_see_the_queue_while_a_turn_passes_to_the_next_writer(world: InProcessCluster) -> None:
+    lines, wanted, is_queue_visible = get_lines(world), {"state": "new"}, list[bool]()
+
+    async def take_job() -> None:
+        async with lines.take_turn(world.request(), JOBS, TurnHolder(wanted, bool)):
+            await let_pass(0.001)
+        is_queue_visible.append(lines.has_holder_with_filter("shop", "jobs", wanted))
+
+    await asyncio.gather(take_job(), take_job(), take_job())
+    assert is_queue_visible == [True, True, False]
