@@ -137,6 +137,8 @@ class DistributedTransaction(NamedTuple):
     """Whether other transactions are known to wait for its documents, so that even the first attempt waits in line."""
     hold_share: Callable[[GroupId, ParticipantShare], AbstractAsyncContextManager[None]] | None = None
     """Keeps other writes away from the documents that a share writes."""
+    release_turn: Callable[[], None] = lambda: None
+    """Lets the next writer of the transaction's documents proceed."""
     mover: Mover | None = None
     moved: Mapping[GroupId, Outcome] | None = None
     """The participants' prepare votes in the current attempt, if that attempt moves documents between shards."""
@@ -315,6 +317,8 @@ class TwoPhaseCoordinator:
                     refused = select_first_error(refusals)
                 if refused.code in (MOVED, LEASE_LOST, *work.undecided):
                     return TwoPhaseDecision(refused, {})
+                # This transaction will write nothing, so the next writer need not wait until that is recorded.
+                work.release_turn()
             else:
                 _check_same_collection_ids(votes.values())
                 work = work.add_destinations(votes)

@@ -380,6 +380,7 @@ class CrossShardTransactions:
             wait,
             turn.is_contended,
             turn.hold_share,
+            turn.release,
             self._mover,
         )
         if wants := keys_to_claim_in_advance(self._directory, participants):

@@ -157,6 +157,28 @@ def divide_among_groups(
     )
 
 
+@pytest.mark.parametrize("revision", [0, 7], ids=["valid", "outdated"])
+async def test_only_a_rejected_transaction_gives_up_its_turn_before_the_decision(revision: int) -> None:
+    world = TransactionSimulation(1)
+    world.loop.close()
+    events = list[object]()
+
+    async def send_command(group: GroupId, command: bytes, deadline_ns: int) -> Outcome:
+        events.append(group)
+        return world.groups[group].apply(command)
+
+    coordinator = TwoPhaseCoordinator(
+        send_command, lambda work: work.close(), time.monotonic_ns, world.wall_ms, Random(1)
+    )
+    check = "lists", checks.revision_check(id_key("absent"), revision)
+    write = "slots", update_steps.insert_step("s", with_id(b"{}", "s"))
+    work = divide_among_groups([check], [write], [A, B], "t", send_command)
+    work = work._replace(release_turn=lambda: events.append("released"))
+    decided = await coordinator.commit(work, time.monotonic_ns() + PATIENCE_NS)
+    assert decided.outcome.is_ok == (revision == 0)
+    assert events == ([A, B, "released", HOME] if revision else [A, B, HOME])
+
+
 HOLDS = "lists", checks.revision_check(id_key("absent"), 0)
 FAILS = "lists", checks.revision_check(id_key("0"), 0)
 INVALID = "lists", checks.filter_check(id_key("0"), {"keys": {"$unknown": 1}})
