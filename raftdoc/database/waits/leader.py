@@ -189,8 +189,9 @@ class WaitTables:
                     return False
                 period_ns = STALL_NS - UNWATCHED_NS if ahead is None else STALL_NS
                 ahead = [self._by_hold[each] for each in islice(hold.find_blockers(), WATCHED_BLOCKERS_MAX)]
-            # Let the previous holder send its response first, so that its client can work while this writer runs.
-            await asyncio.sleep(0)
+            if terms.is_transaction:
+                # Let the previous holder respond first, so that its client can work while this transaction runs.
+                await asyncio.sleep(0)
             return True
         finally:
             self._waiter_count -= 1
