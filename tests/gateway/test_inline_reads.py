@@ -9,6 +9,7 @@ import pytest
 
 from raftdoc.database.reads import queries
 from raftdoc.database.reads.documents import DocumentReads
+from raftdoc.gateway.codec import converter
 from raftdoc.gateway.commands import batches, reads
 from raftdoc.gateway.reads import finds
 from raftdoc.query.filters import shapes
@@ -40,6 +41,10 @@ async def test_the_fast_path_returns_the_batches_of_the_general_path(
     monkeypatch.setattr(queries, "SLICE_NS", slice_ns)
     for module in reads, batches, finds:
         monkeypatch.setattr(module, "BATCH_BYTES", batch_bytes)
+    # A batch that is converted inline is never larger than a full batch.
+    monkeypatch.setattr(
+        converter, "INLINE_CONVERSION_BYTES_MAX", min(batch_bytes, converter.INLINE_CONVERSION_BYTES_MAX)
+    )
     # A prepared find has the batch size in it.
     monkeypatch.setattr(finds, "_prepare_options", finds._prepare_options.__wrapped__)
     await orders.create_index("n")
