@@ -273,7 +273,7 @@ class Draft:
     def is_renaming_to(self, names: Iterable[str]) -> bool:
         """Return whether a collection has got one of these names in this shard, but perhaps not in all shards."""
         role = self._target.service
-        return role is not None and role.span is not None and any(name in role.arriving for name in names)
+        return role is not None and any(map(role.is_renaming_to, names))
 
     def reader(self, *, is_provisional: bool = True) -> DatabaseReader:
         """Return a reader for the draft's state, including its writes. See `OverlaidSnapshot.is_provisional`."""

@@ -156,9 +156,13 @@ class ShardRole(NamedTuple):
         """Return whether writes and checks of a collection's documents are currently rejected."""
         return name in self.closed or name in self.arriving
 
+    def is_renaming_to(self, name: str) -> bool:
+        """Return whether this shard has renamed a collection to `name`, and others may still have the previous one."""
+        return self.span is not None and name in self.arriving
+
     def check_readable(self, name: str, options: bytes) -> None:
-        """Raise Moved if this shard has renamed a collection to `name`, and others may still have the previous one."""
-        if self.span is not None and name in self.arriving:
+        """Raise Moved while a collection is being renamed to `name`."""
+        if self.is_renaming_to(name):
             raise distribution_of(options).to_moved()
 
     def can_drop(self, name: str) -> bool:
