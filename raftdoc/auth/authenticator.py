@@ -121,7 +121,7 @@ class Authenticator:
 
     @property
     def _is_unsure_of_users(self) -> bool:
-        """Whether this node knows no user, but has not caught up with the catalog since it started."""
+        """Whether the local catalog has no users, but may be too far behind to prove that the cluster has none."""
         return not (self._directory.is_open or self._directory.catalog.access.users)
 
     @property
@@ -179,7 +179,8 @@ class Authenticator:
         """Catch up on the access changes that this node has missed, then authenticate."""
         await self.refresh_access_state(deadline_ns)
         if self._is_unsure_of_users:
-            # Safety: a node can have heard from the leader without having applied the entry of the first user.
+            # Safety: contact with the leader does not prove that this node has applied the log entry that created the
+            # first user. So catch up with the catalog before concluding that there are no users.
             await self._router.read_barrier(CATALOG_GROUP, deadline_ns)
         if not self._directory.catalog.access.users:
             return None

@@ -134,13 +134,13 @@ class ShardedBulks:
         distribution = self._placements.distribution(database, collection)
         pieces, routes = await self._divide(request, bulk, ids, distribution.shard_key)
         if mode != BulkMode.UNORDERED and len(pieces) > 1:
-            # This can change between attempts, because the collection may have been recreated.
+            # Check this in every attempt: a recreated collection may spread the same ids over several groups.
             raise _NeedsTransactions
         whole = MultiCommandRequest(len(pieces), len(ids), is_ordered=False) if len(pieces) > 1 else None
         registering = request
         if len(ids) > 1 and mode != BulkMode.ATOMIC and not distribution.is_whole:
-            # Safety: register even a fresh key, because only the state machine knows whether one command will be
-            # enough.
+            # Safety: register the idempotency key even if it is fresh. The bulk may need several commands, and only the
+            # state machine can determine that.
             registering = request._replace(is_key_fresh=False)
         record = await self._primary.register_key_for_shares(registering, database, collection, whole, distribution)
         share = request._replace(idempotency=record.key_for_shares if record else request.idempotency, routes=routes)
@@ -158,7 +158,10 @@ class ShardedBulks:
     async def _write_share(
         self, request: Request, subrequest: Request, share: Bulk[Any, R], ids: Sequence[DocumentId]
     ) -> BulkResult[R]:
-        """Write one group's share of the bulk that has `ids`, and create the collection if the group lacks it."""
+        """Write one group's share of a bulk, and create the collection if the group lacks it.
+
+        `ids` are the document ids of the whole bulk, not only of this share.
+        """
         subrequest = subrequest.with_shard_span()
         with subrequest.span or NO_SPAN:
             try:
@@ -176,7 +179,7 @@ class ShardedBulks:
                     await redirects.follow(moved)
 
     async def _write_after_alignment(self, request: Request, share: Bulk[Any, R]) -> BulkResult[R]:
-        """Write a share. If its shard lags behind the primary shard's collections, align the shards first."""
+        """Write a share. If its shard lacks a collection of the primary shard, propagate the collections and retry."""
         try:
             return await self._group.write(request, share)
         except Moved as moved:
@@ -186,8 +189,8 @@ class ShardedBulks:
             record = await self._placements.fetch_record(share.database, deadline_ns=request.deadline_ns)
             if request.shard not in record.parts:
                 raise
-        # A shard that does not have a new `near` collection yet reports it as an ordinary one, which would mislead
-        # this node.
+        # A shard that has not received a new `near` collection yet reports the default distribution for it. Following
+        # that redirect would make this node cache the wrong distribution, so update the shards instead.
         with mark_errors_not_applied():
             await self._primary.propagate_to_shards(record, request.deadline_ns)
         return await self._group.write(request, share)

@@ -226,7 +226,7 @@ class DocumentReads:
         ):
             return None
         machine = database_machine(replica)
-        # Most filters name no unique key, so test that first.
+        # Most filters name no unique key, so try this lookup before checking whether the fast path is allowed.
         if (lookup := machine.look_up_unique(collection, filter)) is None or not (whole or lookup.id_key):
             return None
         distribution = None if whole else self._placements.distribution(database, collection)

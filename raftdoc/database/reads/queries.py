@@ -130,7 +130,7 @@ class QueryRunner:
         """Run `work` against the current state of a collection, and return its result.
 
         If `work` is not a `PreparedRead`, pass the request body as `body`, which determines whether the query is brief.
-        `can_restart` means that such work has no effect but its result, so that it may try a cached plan.
+        Set `can_restart` if such work has no side effects. It may then try a cached plan, and restart if that is slow.
         Cancellation stops the work at its next pause point. One snapshot is pinned while it runs. If the result has a
         `RemainingRows`, the caller must retain or close its file.
 
@@ -204,7 +204,7 @@ class QueryRunner:
         read: PreparedRead[Any],
         machine: DatabaseMachine | PinnedState,
     ) -> Any:
-        """Fast path of `run` for a short find: see `query.reads.short`. Return its result, or None if it is not one."""
+        """Fast path of `run` for a short find (see `query.reads.short`). Return None if the caller must use `run`."""
         route, backlog = request.route, current_backlog()
         if not may_be_short(read) or (route is not None and (route.collection_id or route.is_by_rights)):
             return None
@@ -280,15 +280,17 @@ class QueryRunner:
         budget: QueryBudget,
         can_restart: bool = False,
     ) -> ReadSteps[ResultT]:
-        """Start work with the node's columns and cached plans. `start` is called again if a plan fails its trial.
+        """Call `start`, after giving `budget` access to the columnar library and the node's plan cache.
 
-        `read` is the request, if the work is a read. Other work gets no trials, unless it `can_restart`.
+        If a cached plan turns out to do too much work, `start` is called again with a new plan. Such a restart is
+        allowed only for a read request (`read` is not None), or if `can_restart` is set.
         """
         budget.columns = self.columns.columns
         if read is None and not can_restart:
             budget.plans = PlanReuse(self._plan_cache, allows_trials=False)
         elif read is None or "max_docs_examined" not in read.body:
-            # An explain describes a fresh plan. Whether a read exceeds its limit must not depend on the cache either.
+            # A read with `max_docs_examined` bypasses the plan cache, which must not affect whether the read exceeds
+            # that limit. An explain is flagged here, because it must describe a fresh plan.
             reuse = budget.plans = PlanReuse(self._plan_cache, True, read is not None and read.kind == "explain")
             return reuse.replan_if_misjudged(start, budget)
         return start()
@@ -302,7 +304,7 @@ class QueryRunner:
         read: ReadSpec,
         budget: QueryBudget,
     ) -> ResultT:
-        """Run one shard's share of a query, whose reader the caller has opened."""
+        """Run one shard's part of a query, and record its usage. The caller opens and closes the reader."""
         share = None
         try:
             with closing(self._start_read(start, read, budget)) as steps:
@@ -314,7 +316,7 @@ class QueryRunner:
     def _record_usage(
         self, request: Request, group: GroupId | None, documents: DocumentReader, budget: QueryBudget, result: object
     ) -> None:
-        """Record the time, the documents and the indexes that a query has used. `result` is None if it has failed."""
+        """Record a query's run time, examined documents and index use. `result` is None if the query failed."""
         if group is None:
             return
         if (replica := self._replicas.get(group)) is not None:
@@ -322,7 +324,7 @@ class QueryRunner:
         if budget.costs is not None:
             count = budget.costs.documents_examined
         else:
-            # A read of several ids has no plan.
+            # A read by ids has no plan and so no `budget.costs`. Take the count from its result instead.
             count = result.stats.documents_examined if isinstance(result, FindResult | ShardResponse) else 0
         self._tenants.count_documents(group, request.caller, count + budget.joined_count)
         if result is not None:
@@ -496,8 +498,8 @@ class QueryRunner:
     ) -> ResultT:
         """Run the steps until they yield a result: inline if they are brief, otherwise in time slices.
 
-        If a write needs the result, `cancellation` is that write's cancellation. `reader` may have no engine snapshot
-        yet. It is pinned before the first `await`.
+        If a write needs the result, `cancellation` is that write's cancellation. `reader` may be a deferred reader,
+        which has no engine snapshot yet. This method pins it before the first `await`.
 
         Raises:
             DeadlineExceeded: the deadline passed.
@@ -508,14 +510,18 @@ class QueryRunner:
             return answer
         if reader is not None:
             reader.pin()
-            # A caller that has started the query eagerly may not await it yet, so suspend before taking any lock.
+            # Suspend once before taking any lock. If the query was started eagerly, it resumes only when its caller
+            # awaits it, and a lock taken now would block other queries until then.
             await asyncio.sleep(0)
         return await self._run_remaining_slices(steps, budget, deadline_ns, cancellation)
 
     def _run_first_slice(
         self, steps: Iterator[ResultT | None], budget: QueryBudget, deadline_ns: int
     ) -> ResultT | None:
-        """Run a brief query without waiting, unless its tenant has to wait. Return None if there is no result yet."""
+        """Run a query's first time slice inline. Return the result, or None if the query needs more slices.
+
+        Nothing runs if the query needs a thread, or if its tenant has used up its time credit.
+        """
         backlog, before_ns = current_backlog(), budget.spent_ns
         if not budget.on_loop or (backlog is not None and backlog.credit_ns <= 0):
             return None
@@ -613,7 +619,10 @@ class QueryRunner:
 
 
 def _open_unpinned(machine: DatabaseMachine) -> DatabaseReader:
-    """Return a reader for `pin_view`. It is pinned only if `pin_view` may have to wait for a transaction."""
+    """Open a reader for `pin_view`, and defer its engine snapshot if possible.
+
+    If the group has prepared transactions, `pin_view` may await their outcomes, so the snapshot is taken immediately.
+    """
     return machine.open_reader(is_deferred=not machine.has_locks)
 
 

@@ -484,7 +484,7 @@ class ShardedQueries:
                     return [*(await self._query_shards(request, reading, terms)).values()]
                 except Moved as moved:
                     await redirects.follow(moved)
-            # On this error, the dispatcher restarts the whole query if another database now has the name.
+            # The database was dropped or renamed. If another one now has its name, NotFound restarts the whole query.
             raise NotFound("database", database)
         return []
 

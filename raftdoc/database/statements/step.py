@@ -1,9 +1,11 @@
 """Applies a statement to the documents that it has found, giving their new versions and its result. No I/O.
 
 A driver's transaction buffers the new versions on the node. For a transaction over HTTP, they are returned to the
-client, which adds them to the transaction's writes. A plain write needs no such result before its commit. It proposes
-the update itself, or else the result of `UpdatePlan.compute_effect` on condition that the document is unchanged, and
-takes its result from the outcome, as a retry would.
+client, which adds them to the transaction's writes.
+
+A write outside a transaction does not need the statement's result before it commits. It proposes either the update
+itself, or the new version from `UpdatePlan.compute_effect` on condition that the document is unchanged. It then builds
+its result from the command's outcome, as a retry would.
 """
 
 from __future__ import annotations

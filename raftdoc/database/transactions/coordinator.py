@@ -138,7 +138,7 @@ class DistributedTransaction(NamedTuple):
     hold_share: Callable[[GroupId, ParticipantShare], AbstractAsyncContextManager[None]] | None = None
     """Keeps other writes away from the documents that a share writes."""
     release_turn: Callable[[], None] = lambda: None
-    """Lets the next writer of the transaction's documents proceed."""
+    """Releases the advisory locks that `take_turn` has taken, so that the next queued writer can proceed."""
     mover: Mover | None = None
     moved: Mapping[GroupId, Outcome] | None = None
     """The participants' prepare votes in the current attempt, if that attempt moves documents between shards."""
@@ -317,7 +317,7 @@ class TwoPhaseCoordinator:
                     refused = select_first_error(refusals)
                 if refused.code in (MOVED, LEASE_LOST, *work.undecided):
                     return TwoPhaseDecision(refused, {})
-                # This transaction will write nothing, so the next writer need not wait until that is recorded.
+                # This attempt will write nothing, so the next writer need not wait until the rejection is recorded.
                 work.release_turn()
             else:
                 _check_same_collection_ids(votes.values())

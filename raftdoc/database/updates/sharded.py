@@ -90,7 +90,7 @@ class ShardedUpdates:
     async def _change_in_owner(
         self, request: Request, database: str, collection: str, spec: UpdateSpec, ids: Sequence[DocumentId]
     ) -> FilterUpdateResult:
-        """Run a change in the one group that its id or its value of the shard key leads to."""
+        """Run a change in a single group, which is determined by the document id or by the shard key value."""
         search = OwnerSearch(self._primary, request, database, collection, ids)
         owner = await search.find(None)
         while True:
@@ -111,7 +111,10 @@ class ShardedUpdates:
     async def _route_by_key(
         self, request: Request, database: str, collection: str, spec: UpdateSpec, shard_key: str
     ) -> tuple[GroupId, Route, UpdateSpec]:
-        """Return the shard of a change's value or else of its id, the route to it, and the change to send there."""
+        """Return the target shard of a change, the route to that shard, and the change to send there.
+
+        The shard key value in the filter determines the shard. If the filter has no such value, the document id does.
+        """
         # The following statements may be for other shards.
         alone = spec._replace(following=()) if spec.following else spec
         id, locator = spec.single_target_id, self._primary.locator

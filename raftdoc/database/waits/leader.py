@@ -190,7 +190,8 @@ class WaitTables:
                 period_ns = STALL_NS - UNWATCHED_NS if ahead is None else STALL_NS
                 ahead = [self._by_hold[each] for each in islice(hold.find_blockers(), WATCHED_BLOCKERS_MAX)]
             if terms.is_transaction:
-                # Let the previous holder respond first, so that its client can work while this transaction runs.
+                # Yield once, so that the writer that released the lock can send its response first. That writer's
+                # client can then work while this transaction runs.
                 await asyncio.sleep(0)
             return True
         finally:

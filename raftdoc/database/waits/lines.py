@@ -53,9 +53,10 @@ class WriterLines:
         self._lease_ns = lease_ns
         self._counts = Counter[ContentionKey]()
         self._holders: dict[ContentionKey, TurnHolder] = {}
-        """The last writer that got a turn in each queue, for as long as this node has writers in that queue.
+        """The last of this node's writers that got a turn in each queue.
 
-        The next writer needs a moment to wake up. Without an entry meanwhile, a newcomer would overtake the queue.
+        An entry stays after that turn ends, until this node has no writers left in the queue. Otherwise the queue would
+        look empty while the next writer wakes up, and a newcomer could overtake the waiting writers.
         """
         self.writing: set[ContentionKey] = set()
         """The documents that writers have found and are writing, until the first of their commands returns."""

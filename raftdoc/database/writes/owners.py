@@ -1,7 +1,8 @@
-"""Finds the group that has a request's documents in a sharded database, when this node's knowledge may be stale.
+"""Finds the group that has a request's documents in a sharded database, when this node's routing data may be stale.
 
-The caller sends the request itself, and reports each rejection. `Redirects` serves any step that addresses documents.
-`OwnerSearch` serves a single-document write, whose retry must reach the group that has recorded the first attempt.
+The caller sends the request itself, and passes each rejection to one of these classes before it retries. `Redirects`
+handles `Moved` errors for any read or write of documents. `OwnerSearch` also chooses the group for a single-document
+write, whose retry must reach the group that has recorded the first attempt.
 """
 
 from __future__ import annotations
@@ -19,16 +20,22 @@ from raftdoc.routing.outcomes import KEY_REUSED_MESSAGE
 from raftdoc.routing.requests import Request
 
 Owner: TypeAlias = GroupId | str
-"""The group to send a write to, or else the collection's shard key, by which the caller chooses the shard."""
+"""The group to send a write to. A string is the collection's shard key: the caller must then choose the shard."""
 
 OWNER_ERRORS: Final = (Moved, NotFound, KeyExpired)
-"""The rejections after which another group may be the right one."""
+"""The errors after which a write may succeed in another group. Pass them to `OwnerSearch.find`."""
 IMMEDIATE_REDIRECTS_MAX: Final = 2
-"""A first write may be redirected twice, to learn the distribution and to create the collection. More need backoff."""
+"""The number of redirects that are followed without backoff.
+
+The first write to a collection may need two: one to learn the distribution, and one to create the collection.
+"""
 
 
 class Redirects(Record):
-    """The redirects of one step. Only that step is repeated, because earlier ones may have registered the key."""
+    """Handles the redirects (`Moved` errors) that one step of a request receives.
+
+    The caller retries only that step, because earlier steps may have registered the request's idempotency key.
+    """
 
     _primary: PrimaryShard
     _request: Request
@@ -68,8 +75,9 @@ class OwnerSearch(Redirects):
         """Return where to send the write next. `rejection` is the error of the last attempt, or None before the first.
 
         Raises:
-            KeyExpired: the key was used for an earlier collection of this name, and no group has an outcome for it.
-            RaftdocError: `rejection`, if no other group can do better.
+            KeyExpired: the idempotency key was used for an earlier collection of this name, and no group has an
+                outcome for that key.
+            RaftdocError: `rejection` itself, if sending the write to another group would not help.
         """
         primary, request, names = self._primary, self._request, (self._database, self._collection)
         if rejection is None:
@@ -91,7 +99,7 @@ class OwnerSearch(Redirects):
         return (await primary.placements.find(*names, *self._ids, deadline_ns=request.deadline_ns)).group
 
     async def _recover(self, rejection: RaftdocError) -> None:
-        """Correct this node's knowledge of the collection, or raise."""
+        """Update this node's routing data after a rejection, so that the write can be resent. Otherwise raise."""
         if isinstance(rejection, Moved):
             try:
                 return await self.follow(rejection)
@@ -100,7 +108,8 @@ class OwnerSearch(Redirects):
         if not isinstance(rejection, NotFound) or rejection.what != "collection":
             raise rejection
         if self._is_collection_missing:
-            # A concurrent request has made this node forget again that the collection was stored in the primary shard.
+            # After the first NotFound, `is_done_on_primary` redirected the write to the primary shard for a replay. A
+            # concurrent request has since overwritten the cached distribution, so stop instead of looping.
             raise KeyExpired(KEY_REUSED_MESSAGE) from rejection
         self._is_collection_missing, self._count = True, 0
         if not await self._primary.is_done_on_primary(self._request, self._database, self._collection, self._ids):

@@ -156,7 +156,11 @@ class ReadCommands:
     # find -----------------------------------------------------------------------------------------
 
     def find(self, command: MongoCommand) -> CommandResult:
-        """Run a find. It needs no task and no cursor if it is prepared, and its first slice reads the whole result."""
+        """Run a find.
+
+        Fast path: if `prepare_find` accepts the options and the first time slice reads the whole result, the response
+        is returned without creating a task or a cursor.
+        """
         find = prepare_find(command.body) if command.is_short and not command.reads_snapshot else None
         if find is None:
             return self._find(command)
@@ -234,10 +238,10 @@ class ReadCommands:
         spec: JsonValue,
         filter_: Filter | None,
     ) -> CommandResult:
-        """Bind a prepared find to its filter, which is given both as it is written and parsed, and start it."""
+        """Bind a prepared find to its filter, and start the find. `spec` is the filter's JSON, `filter_` is parsed."""
         read = find.read if filter_ is None else find.read.with_filter(spec, filter_)
         if find.computes_fields or read.query.filter.uses_expressions or command.request.caller is not None:
-            # All pages must read the same `$$NOW`, also in a row filter.
+            # Fix the command's time now, so that all pages see the same `$$NOW`. A row filter may use it too.
             self.get_command_time_ms(command)
         started = self._start_query(command, reader, find.collection, read)
         if type(started) is FindResult and (response := self._try_respond_inline(find, started)):
@@ -273,7 +277,7 @@ class ReadCommands:
     def _start_query(
         self, command: MongoCommand, reader: TransactionReader | None, collection: str, read: PreparedRead[T]
     ) -> MaybeAwaitable[T] | None:
-        """Fast path of `run_query`: see `QueryResultStore.query_fast_path`. `reader` is that of its transaction."""
+        """Fast path of `run_query`: see `QueryResultStore.query_fast_path`. `reader` is None outside a transaction."""
         if reader is not None:
             return reader.start_query(command.request, collection, read)
         return self._database.query_fast_path(command.request, command.database, collection, read, None)
@@ -704,7 +708,7 @@ def _can_start_inline(command: MongoCommand, transaction: OpenTransaction | None
 
 
 def _is_check_for_chunks(command: MongoCommand, find: PreparedFind) -> bool:
-    """Return whether a find without a filter is the check of `_find_any_chunk`."""
+    """Return whether a find without a filter is PyMongo's empty-bucket check, and needs `_find_any_chunk`."""
     if command.is_in_transaction or find.size.limit != 1 or find.read.value.body != {"projection": {"_id": 1}}:
         return False
     return follows_files(command.request, Verb.READ, command.database, find.collection)

@@ -1,4 +1,8 @@
-"""Parses the options of a find. Programs repeat them, so they are prepared once, and each request binds its filter."""
+"""Parses and caches the options of a find command.
+
+Applications repeat the same options with different filters. So the options are parsed once into a `PreparedFind`, and
+each request adds only its filter.
+"""
 
 from __future__ import annotations
 
@@ -31,11 +35,11 @@ PREPARED_FINDS_MAX: Final = 512
 
 class FindSize(FrozenRecord, frozen=True):
     limit: int
-    """The most documents in all batches, or 0 for no limit."""
+    """The maximum number of documents in all batches together, or 0 for no limit."""
     batch: int | None
     """The requested size of a batch."""
     first: int
-    """The most documents in the first page."""
+    """The maximum number of documents in the first page."""
     is_single: bool
 
     @property
@@ -53,16 +57,21 @@ class PreparedFind(FrozenRecord, frozen=True):
     read: PreparedRead[FindResult]
     """The read of the first page, without a filter."""
     has_only_filter: bool
-    """Whether no option changes the order or the form of the result."""
+    """Whether the find has no sort, projection or skip."""
     computes_fields: bool
     """Whether the projection may have expressions."""
 
 
 def prepare_find(body: Body) -> PreparedFind | None:
-    """Return the prepared options of a short find, or None if only the general path can run it or report its error."""
+    """Return the parsed options of a find command, from the cache if possible.
+
+    Return None if the options are invalid or cannot be prepared. The general path then runs the find or reports the
+    error.
+    """
     if not UNPREPARED_OPTIONS.isdisjoint(body):
         return None
-    # The key is BSON, because Python takes 1, 1.0 and True for equal, and ignores the order of a sort's fields.
+    # The cache key is BSON, because Python treats 1, 1.0 and True as equal, and compares dicts without regard to the
+    # order of their fields, which matters in a sort.
     return _prepare_options(bson.encode({"": [*map(body.get, PREPARED_OPTIONS)]}))
 
 
@@ -87,7 +96,7 @@ def _prepare_options(encoded: bytes) -> PreparedFind | None:
 
 
 def find_paging(query: FindQuery, rows_left: int, *, is_single: bool) -> Paging | None:
-    """Return how the next page of a find is read: with a `Paging` if it may have to be sorted for later pages too."""
+    """Return a `Paging` if the find is sorted and more pages may follow, so that one sort can serve them all."""
     is_last = is_single or query.is_last_page or rows_left == 1
     return None if query.sort is None or is_last else Paging(query.limit, BATCH_BYTES, rows_left)
 

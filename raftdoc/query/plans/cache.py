@@ -12,8 +12,8 @@ cache entry is found and filled in without building the filter's syntax tree.
 
 A cached plan is known to be good only if it reads nothing but the result. Any other plan is used *on trial*: if the
 query does much more work than the one that was planned, `replan_if_misjudged` runs it again from the start with a new
-plan, and the shape is not cached any more. A join, or a write of many documents, cannot start again, so it first checks
-that the ranges of the plan have few entries.
+plan, and the shape is not cached any more. A join or a write of many documents cannot be restarted, so it uses such a
+plan only after checking that the plan's ranges have few entries.
 """
 
 from __future__ import annotations
@@ -92,7 +92,10 @@ class PlanCache:
     misses: Tally
 
     def look_up(self, wanted: PlanRequirements, reader: DocumentReader) -> tuple[CacheEntry | None, Plan | None]:
-        """Return the entry and the plan for a `ShapedFilter`. The caller must give up a plan that does much work."""
+        """Return the cache entry and the plan for a `ShapedFilter`.
+
+        The plan may be a bad one for the filter's values, so the caller must abort a read that does too much work.
+        """
         filter: Any = wanted.filter
         return _bind_entry(
             (filter.shape, self.describe_frame(wanted, reader, True)), reader, filter, filter.values, None
@@ -303,7 +306,7 @@ class CacheEntry(Record):
     work_max: int | None = None
     """How many keys and documents a trial may examine, or None if the template needs no trial."""
     runs_to_skip: int = 0
-    """How many of the next finds do not try to run as short ones: see `reads.short`."""
+    """The number of upcoming finds with this plan that skip the fast path: see `reads.short.RUNS_SKIPPED`."""
 
 
 class PlanReuse(Record):

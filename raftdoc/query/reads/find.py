@@ -321,7 +321,7 @@ def ordered_rows(
 
 
 def position_after_row(row: MatchedRow, query: FindQuery, epoch: int) -> CursorPosition:
-    """Return the position of a row in the promised order, from which any plan can continue in the same collection."""
+    """Return a row's cursor position in the query's result order. Any plan can resume there in the same collection."""
     kind, _, sort_key, id_key = row.position
     if kind == "s":
         return CursorPosition("s", epoch, sort_key, id_key)

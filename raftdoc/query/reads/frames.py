@@ -90,7 +90,7 @@ def find_frame_slot(*frame: object) -> CacheSlot | None:
 
 
 def is_small_frame(frame: object) -> bool:
-    """Return whether the parsed form of a frame of JSON values may be retained."""
+    """Return whether a frame, given as JSON values, is small enough for its parsed form to be cached."""
     return find_frame_slot(frame) is not None
 
 

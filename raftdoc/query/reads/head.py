@@ -98,7 +98,7 @@ class PipelineHead(FrozenRecord, frozen=True):
     def build_requirements(
         self, query: Selection, context: EvaluationContext | None = None, *, is_join: bool = False
     ) -> PlanRequirements:
-        """Return what the head needs from a plan. `query` has the head's filter, and the caller's row filter."""
+        """Return the head's plan requirements. `query.filter` combines the head's filter and the row filter."""
         row_count = None if self.limit is None else min(self.skip + self.limit, INTEGER_MAX)
         paths = () if self.sort is None and self.needs.is_count_enough else None
         return PlanRequirements(
@@ -106,7 +106,7 @@ class PipelineHead(FrozenRecord, frozen=True):
         )
 
     def to_find_query(self, selection: Selection) -> FindQuery:
-        """Return the find that has the whole result in one page. Requires `is_find`."""
+        """Return an equivalent find that reads the pipeline's whole result as one page. Requires `is_find`."""
         last = self.rest.stages[0] if self.rest.stages else None
         return FindQuery(
             filter=self.filter,

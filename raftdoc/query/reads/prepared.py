@@ -89,7 +89,10 @@ class PreparedRead(Record, Generic[ResultT]):
         return cls(work(query) if paging is None else _PAGED_WORK[request.kind](query, paging), value, query, paging)
 
     def with_filter(self, spec: JsonValue, filter: Filter) -> PreparedRead[Any]:
-        """Return this find, which has no filter and no collation, with a filter: as it is written, and parsed."""
+        """Return a copy of this find with a filter added. The find must have no filter and no collation.
+
+        `spec` is the filter's JSON, and `filter` is its parsed form.
+        """
         query, paging, (kind, body, page, pending) = self.query, self.paging, self.value
         body = {"filter": spec, **body}
         if type(filter) is ShapedFilter or requests.is_independent_of_frame(filter):

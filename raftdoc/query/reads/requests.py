@@ -176,7 +176,8 @@ def parse_find(
 
 def is_independent_of_frame(filter: Filter) -> bool:
     """Return whether the sort and the projection of a find are parsed in the same way with and without its filter."""
-    # A search gives the frame metadata to read, and an expression rules out a positional projection.
+    # A text or geospatial search provides metadata that the sort and the projection may refer to. A filter with an
+    # expression rules out a positional projection.
     return filter.text is None and filter.spatial is None and not filter.uses_expressions
 
 

@@ -1,9 +1,9 @@
-"""Runs a *short* find in one function: from a cached plan's ranges to the documents of the page.
+"""Fast path for a *short* find: one that has a cached plan and examines few documents.
 
-Most finds of an application examine few documents, and have a plan in the cache. Such a find never pauses, so it needs
-none of the state that lets `find.execute_find` stop and continue: no rows, no pinned snapshot, no trial of its plan.
-That state costs more than the read itself. A find that turns out not to be short is given up, and `execute_find` starts
-it again. Both read through the same entry scans, selectors and projections, and return the same page.
+Most finds of an application are short. Such a find never pauses, so it needs none of the state that lets
+`find.execute_find` stop and resume: row objects, a pinned snapshot, and the tracking of a plan on trial. That state
+costs more than the read itself. If a find turns out not to be short, the fast path aborts, and `execute_find` runs the
+find from the start. Both paths use the same entry scans, selectors and projections, and return the same page.
 """
 
 from __future__ import annotations
@@ -38,13 +38,13 @@ BATCHES_MAX: Final = 12
 BYTES_MAX: Final = 256 * KIB
 """A short find reads at most this much: about 300 documents, in 3 ms."""
 RUNS_SKIPPED: Final = 8
-"""After a find was given up, this many finds with its plan are not tried. That bounds the share of wasted work."""
+"""After the fast path aborts a find, this many finds with the same cached plan skip it. That limits wasted work."""
 
 _ENTRY_ID_KEY: Final = itemgetter(1)
 
 
 def may_be_short(read: PreparedRead[Any]) -> bool:
-    """Return whether a read is a find, or a pipeline that is only a find, and has a filter with a shape."""
+    """Return whether a read is a find, or a pipeline equivalent to a find, and its filter is a `ShapedFilter`."""
     query = read.query
     if read.value.kind == "find":
         return type(query.filter) is ShapedFilter
@@ -117,7 +117,7 @@ def _read_page(query: FindQuery, plan: Plan, reader: DocumentReader, counters: Q
     if plan.is_covered or plan.presorted is not None or (projection is not None and projection.may_raise):
         return None
     predicate = query.filter.bind_stored(None, plan.residual) if plan.needs_predicate else None
-    # One more match shows whether another page follows.
+    # Unless this is the last page, read one extra match to find out whether another page follows.
     count = None if plan.sort == "memory" else skip + limit + (not query.is_last_page)
     # Without a predicate, the skipped documents need not be fetched.
     skipped = skip if predicate is None and count else 0
@@ -133,7 +133,7 @@ def _read_page(query: FindQuery, plan: Plan, reader: DocumentReader, counters: Q
     start, after = skip - skipped, None
     if len(documents) > (stop := start + limit) and not query.is_last_page:
         if count is None:
-            # The caller may want the sorted result to be retained for the next pages.
+            # More pages follow an in-memory sort. Fall back to the general path, which can retain the sorted result.
             return None
         after = position_after_row(_to_row(id_keys[stop - 1], documents[stop - 1]), query, reader.epoch)
     documents = documents[start:stop]
@@ -148,7 +148,7 @@ def _read_page(query: FindQuery, plan: Plan, reader: DocumentReader, counters: Q
 def _fetch(
     plan: Plan, reader: DocumentReader, counters: QueryCounters, count: int | None, skipped: int
 ) -> Iterator[Batch]:
-    """Return the batches of id keys and documents, in the plan's order. `count` matches are wanted, or else all."""
+    """Return batches of id keys and documents in the plan's order. `count` is the matches needed, or None for all."""
     if plan.index is None and not plan.branches:
         batches = read_by_id(plan, None, count, reader, None, counters)
         return RowSkipper(skipped).skip_batches(batches) if skipped else batches
@@ -164,7 +164,7 @@ def _list_id_keys(
         if order.groups == "read" and plan.run_count == 1:
             return EntryScan(plan, reader, counters, count).iter_id_keys()
         if len(order.keys) == 1 and len(plan.ranges) < CHUNK_SIZE_MAX:
-            # The order is that of the ids. A document with an array may have several entries.
+            # The plan orders by id alone. Remove duplicates: a document with an array may have several index entries.
             id_keys = reader.read_id_keys(index, plan.ranges, CHUNK_SIZE_MAX, False)[0]
             if len(id_keys) < CHUNK_SIZE_MAX:
                 counters.keys_examined = len(id_keys)
@@ -175,12 +175,15 @@ def _list_id_keys(
 def _collect_matches(
     batches: Iterator[Batch], predicate: BoundFilter | None, count: int | None, counters: QueryCounters
 ) -> tuple[list[bytes], list[bytes]] | None:
-    """Return the id keys and the documents of the first `count` matches or of all, or None if the find is not short."""
+    """Return the id keys and the documents of the matches, or None if the find turns out not to be short.
+
+    If `count` is not None, stop after the batch that brings the number of matches to `count`.
+    """
     id_keys: list[bytes] = []
     documents: list[bytes] = []
     budget, batches_left, bytes_left = counters.budget, BATCHES_MAX, BYTES_MAX
     for keys, bodies in batches:
-        # A missing document is damage, which the general path reports.
+        # A missing document (an empty body) means corruption. Fall back to the general path, which reports it.
         if budget.uncached is not None or not (batches_left and budget.on_loop and all(bodies)):
             return None
         batches_left, bytes_left = batches_left - 1, bytes_left - sum(map(len, bodies))

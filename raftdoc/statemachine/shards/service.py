@@ -157,7 +157,7 @@ class ShardRole(NamedTuple):
         return name in self.closed or name in self.arriving
 
     def is_renaming_to(self, name: str) -> bool:
-        """Return whether this shard has renamed a collection to `name`, and others may still have the previous one."""
+        """Return whether this shard has renamed a collection to `name`, but other shards may not have done so yet."""
         return self.span is not None and name in self.arriving
 
     def check_readable(self, name: str, options: bytes) -> None:
