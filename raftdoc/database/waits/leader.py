@@ -131,7 +131,7 @@ class WaitTables:
             if not (hold.grant_if_first() or await self._wait_in_line(terms, hold, granted, deadline_ns)):
                 return False
             # If a driver's transaction had to queue behind another writer, it need not also wait for prepared
-            # transactions on these documents. Those are already decided, and the driver's reads see their writes.
+            # transactions on these documents. Their outcome is already certain, and the driver's reads respect it.
             awaits_locks = is_new or not terms.ticket.startswith(SESSION_TICKET_PREFIX)
             is_full = False
             for replica, own in shares:

@@ -55,8 +55,10 @@ class WriterLines:
         self._holders: dict[ContentionKey, TurnHolder] = {}
         """The last of this node's writers that got a turn in each queue.
 
-        An entry stays after that turn ends, until this node has no writers left in the queue. Otherwise the queue would
-        look empty while the next writer wakes up, and a newcomer could overtake the waiting writers.
+        For the first match of a filter, the entry stays until this node has no writers left in the queue. Otherwise the
+        queue would look empty while the next writer wakes up, and a newcomer could overtake the waiting writers.
+
+        For one document, the entry ends with the turn, so that writers that do not conflict can run concurrently again.
         """
         self.writing: set[ContentionKey] = set()
         """The documents that writers have found and are writing, until the first of their commands returns."""
@@ -102,5 +104,6 @@ class WriterLines:
             self._counts[subject] -= 1
             if not self._counts[subject]:
                 del self._counts[subject]
+            if subject not in self._counts or (key and self._holders.get(subject) is holder):
                 self._holders.pop(subject, None)
             self._waits.release(writer)

@@ -355,3 +355,5 @@ class CommitTurn:
     def release(self) -> None:
         if self._writer is not None:
             self._turns.waits.release(self._writer)
+            # A later attempt locks under a new name. Otherwise a delayed release message could remove its locks.
+            self._writer = self._create_writer(LEASE_NS)
