@@ -40,7 +40,7 @@ class FirstMatchUpdate:
     async def try_without_turn(self) -> FilterUpdateResult | None:
         """Change the first matching document. Return None if other writers compete for it."""
         # A search would only find the document that the head of the queue is about to take.
-        is_late = self._plan.has_sort and self._contention.has_holder_with_filter(
+        is_late = self._plan.has_sort and self._contention.has_queue_with_filter(
             self._database, self._collection, self._plan.spec.filter
         )
         changed = None if is_late else await self._loop.attempt(self)

@@ -53,12 +53,10 @@ class WriterLines:
         self._lease_ns = lease_ns
         self._counts = Counter[ContentionKey]()
         self._holders: dict[ContentionKey, TurnHolder] = {}
-        """The last of this node's writers that got a turn in each queue.
+        self._filters: dict[ContentionKey, JsonValue] = {}
+        """The filter of the last writer that got a turn in each queue, until this node has no writers in that queue.
 
-        For the first match of a filter, the entry stays until this node has no writers left in the queue. Otherwise the
-        queue would look empty while the next writer wakes up, and a newcomer could overtake the waiting writers.
-
-        For one document, the entry ends with the turn, so that writers that do not conflict can run concurrently again.
+        Between two turns there is no holder. A newcomer with this filter would then overtake the waiting writers.
         """
         self.writing: set[ContentionKey] = set()
         """The documents that writers have found and are writing, until the first of their commands returns."""
@@ -70,9 +68,9 @@ class WriterLines:
         holder = self._holders.get((*subject[:2], b""))
         return holder is not None and found.size <= LARGE_DOCUMENT_BYTES and holder.wants(found.document)
 
-    def has_holder_with_filter(self, database: str, collection: str, filter: JsonValue) -> bool:
-        holder = self._holders.get((database, collection, b""))
-        return holder is not None and holder.filter == filter
+    def has_queue_with_filter(self, database: str, collection: str, filter: JsonValue) -> bool:
+        subject = database, collection, b""
+        return subject in self._filters and self._filters[subject] == filter
 
     def is_busy(self, subject: ContentionKey) -> bool:
         """Return whether a writer on this node is waiting for its turn on `subject`, or has the turn."""
@@ -98,12 +96,13 @@ class WriterLines:
         try:
             await self._waits.wait(writer, request, {group: [(collection, self._prefix + key)]}, self._reason)
             if holder is not None:
-                self._holders[subject] = holder
+                self._holders[subject], self._filters[subject] = holder, holder.filter
             yield
         finally:
+            if self._holders.get(subject) is holder:
+                self._holders.pop(subject, None)
             self._counts[subject] -= 1
             if not self._counts[subject]:
                 del self._counts[subject]
-            if subject not in self._counts or (key and self._holders.get(subject) is holder):
-                self._holders.pop(subject, None)
+                self._filters.pop(subject, None)
             self._waits.release(writer)

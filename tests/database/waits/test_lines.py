@@ -85,7 +85,7 @@ async def test_newcomers_see_the_queue_while_a_turn_passes_to_the_next_writer(wo
     async def take_job() -> None:
         async with lines.take_turn(world.request(), JOBS, TurnHolder(wanted, bool)):
             await let_pass(0.001)
-        is_queue_visible.append(lines.has_holder_with_filter("shop", "jobs", wanted))
+        is_queue_visible.append(lines.has_queue_with_filter("shop", "jobs", wanted))
 
     await asyncio.gather(take_job(), take_job(), take_job())
     assert is_queue_visible == [True, True, False]
