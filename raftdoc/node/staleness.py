@@ -53,7 +53,12 @@ class StalenessTracker:
         self._lost_ahead_ms: dict[NodeId, int] = {}
         """The last values of `_wall_ahead_ms` for the peers whose link broke, in the order in which the links broke."""
         self._compared_ahead_ms: dict[NodeId, int] = {}
-        """The offsets of the clocks that the local one is compared with. Derived, because every write needs them."""
+        """The offsets of the clocks that the local one is compared with."""
+        self._middle_ms: tuple[int, int] | None = None
+        """The range in which the median of these and the local offset lies, or None with fewer than two other clocks.
+
+        Derived, because every request needs it.
+        """
         self._raw_ahead_ms: dict[NodeId, int] = {}
         """Each connected or lost peer's wall clock offset from the raw clock.
 
@@ -143,7 +148,7 @@ class StalenessTracker:
             self._raw_ahead_ms[peer] = pong.wall_ms + flight_ms // 2 - raw_ns // NS_PER_MS
             self._doubt_ms[peer] = flight_ms // 2 + ROUNDING_MS
             self._lost_ahead_ms.pop(peer, None)
-            self._compared_ahead_ms = self._select_compared_clocks()
+            self._update_compared_clocks()
         self._answered_ns[peer] = now_ns
         self._silent -= {peer}
         self._leads[peer] = frozenset(dict(pong.commits))
@@ -164,7 +169,7 @@ class StalenessTracker:
     def forget_peer(self, peer: NodeId) -> None:
         if peer in self._wall_ahead_ms:
             self._lost_ahead_ms[peer] = self._wall_ahead_ms.pop(peer)
-            self._compared_ahead_ms = self._select_compared_clocks()
+            self._update_compared_clocks()
         self._applied.pop(peer, None)
         self._named.pop(peer, None)
         self._leads.pop(peer, None)
@@ -268,11 +273,10 @@ class StalenessTracker:
         A step of the local clock is reflected immediately. With fewer than two other clocks, it is impossible to tell
         which one is wrong, so the result is 0.
         """
-        others_ms = self._compared_ahead_ms
-        if len(others_ms) < 2:
+        if self._middle_ms is None:
             return 0
-        ahead_ms = wall_ms - now_ns // NS_PER_MS
-        middle_ms = median_low([ahead_ms, *others_ms.values()])
+        ahead_ms, (low_ms, high_ms) = wall_ms - now_ns // NS_PER_MS, self._middle_ms
+        middle_ms = low_ms if ahead_ms < low_ms else min(ahead_ms, high_ms)
         if peer is None or node_of_process(peer) == self._own_node:
             return ahead_ms - middle_ms
         return self._wall_ahead_ms.get(node_of_process(peer), middle_ms) - middle_ms
@@ -324,6 +328,12 @@ class StalenessTracker:
             slept_ms + ahead_ms - self._raw_ahead_ms[peer] > WALL_CLOCK_SKEW_MS_MAX and peer not in self.silent_peers()
             for peer, ahead_ms in self._wall_ahead_ms.items()
         )
+
+    def _update_compared_clocks(self) -> None:
+        self._compared_ahead_ms = self._select_compared_clocks()
+        others_ms = sorted(self._compared_ahead_ms.values())
+        middle = len(others_ms) // 2
+        self._middle_ms = (others_ms[middle - 1], others_ms[middle]) if middle else None
 
     def _select_compared_clocks(self) -> dict[NodeId, int]:
         """Return the offsets of the peers' clocks. If the live clocks could tie, add the most recently lost peer's.

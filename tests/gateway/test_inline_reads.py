@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 from itertools import product
+from random import Random
 from typing import Any
 
+import bson
 import pytest
+from bson import Int64
 
 from raftdoc.database.reads import queries
 from raftdoc.database.reads.documents import DocumentReads
 from raftdoc.gateway.codec import converter
+from raftdoc.gateway.codec.values import bson_to_json
 from raftdoc.gateway.commands import batches, reads
 from raftdoc.gateway.reads import finds
-from raftdoc.query.filters import shapes
+from raftdoc.gateway.reads.aggregates import AggregateLookup
+from raftdoc.gateway.request import command as command_module
+from raftdoc.query.filters import shapes, spellings
 from raftdoc.query.filters.normal import normalize_filter
 from raftdoc.query.reads import requests
 
@@ -65,15 +71,46 @@ async def test_the_fast_path_returns_the_batches_of_the_general_path(
         assert found == await read_batches(orders.database, command), command
 
 
-async def test_a_find_that_is_no_key_lookup_normalizes_its_filter_once(
+async def test_a_repeated_command_converts_and_normalizes_no_filter(
     orders: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await orders.insert_one({"n": 1})
-    normalized: list[Any] = []
-    for module in reads, shapes:
-        monkeypatch.setattr(module, "normalize_filter", lambda spec: normalized.append(spec) or normalize_filter(spec))
-    assert await orders.find_one({"$and": [{"n": {"$eq": 1}}]}) is not None
-    assert len(normalized) == 1
+    await orders.insert_many([{"_id": n, "n": n} for n in range(9)])
+    spellings._get_group.cache_clear()
+    steps: list[Any] = []
+    monkeypatch.setattr(shapes, "normalize_filter", lambda *given: steps.append(given) or normalize_filter(*given))
+    monkeypatch.setattr(command_module, "bson_to_json", lambda value: steps.append(value) or bson_to_json(value))
+    for n in range(9):
+        steps.clear()
+        filter = {"$and": [{"n": {"$eq": n}}]}
+        assert await orders.find(filter).to_list() == [{"_id": n, "n": n}]
+        assert await (await orders.aggregate([{"$match": filter}, {"$unset": "n"}])).to_list() == [{"_id": n}]
+        assert n or steps
+    assert not steps
+
+
+async def test_a_prepared_pipeline_returns_the_batches_of_the_general_path(
+    orders: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await orders.insert_many([{"_id": n, "n": n % 5, "m": n % 3} for n in range(20)])
+    random, commands = Random(0), []
+    for _ in range(150):
+        first, later = ({"$match": {random.choice("nm"): {"$gte": random.randrange(3)}}} for _ in range(2))
+        constant = random.choice([1, 1.0, True, Int64(1)])
+        pipeline = random.choice(
+            [
+                [first, {"$sort": random.choice([{"n": 1, "m": 1}, {"m": 1, "n": 1}])}, {"$limit": 7}],
+                [{"$set": {"n": constant}}, later],
+                [first, {"$skip": 2}, later],
+            ]
+        )
+        commands.append({"aggregate": "orders", "pipeline": pipeline, "cursor": random.choice([{}, {"batchSize": 3}])})
+    built, build = [], AggregateLookup.build_request
+    monkeypatch.setattr(AggregateLookup, "build_request", lambda *given: built.append(1) or build(*given))
+    prepared = [await read_batches(orders.database, each) for each in commands]
+    assert len(built) > len(commands) // 2
+    monkeypatch.setattr(reads, "_can_start_inline", lambda *_: False)
+    for each, found in zip(commands, prepared, strict=True):
+        assert bson.encode({"": found}) == bson.encode({"": await read_batches(orders.database, each)}), each
 
 
 async def test_a_pipeline_that_misses_the_fast_path_is_parsed_once(

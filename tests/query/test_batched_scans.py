@@ -170,7 +170,7 @@ def test_scanning_only_id_keys_changes_no_page(monkeypatch: pytest.MonkeyPatch, 
         body = {"filter": filter_, "sort": sort, "limit": random.choice([1, 9, 70]), "skip": random.choice([0, 1, 30])}
         query = READ_KINDS["find"][0](body, is_last_page=random.random() < 0.5).query
         with monkeypatch.context() as patch:
-            patch.setattr(execute, "_needs_only_id_keys", lambda _: False)
+            patch.setattr(execute, "try_read_only_id_keys", lambda *_: None)
             match_one_by_one(patch)
             expected = database.read("find", query, body, "c", EvaluationContext())
         assert database.read("find", query, body, "c", EvaluationContext())[:2] == expected[:2], body

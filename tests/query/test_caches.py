@@ -302,7 +302,7 @@ def test_a_cached_plan_tests_only_what_its_ranges_do_not_decide() -> None:
         query = parse_find({"filter": {"user": user, "gone": {"$ne": True}}}).query
         plan = choose_find_plans(query, reader.collection("c"), None, context).chosen
         reader.close()
-    assert plan.residual == parse_filter({"gone": {"$ne": True}}).root
+    assert plan.residual.select_from(query.filter.root) == parse_filter({"gone": {"$ne": True}}).root
 
 
 def test_a_filter_parsed_by_its_shape_equals_the_fully_parsed_one() -> None:

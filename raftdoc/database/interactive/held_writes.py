@@ -274,7 +274,7 @@ class StatementBuffer:
             if len(plans) > 1 and not found:
                 # This work leaves the event loop by itself if it has to test the whole disjunction.
                 shared, brief = make_shared_search(plans, read.query), read.query._replace(is_known_brief=True)
-                work = work._replace(work=shared, query=brief)
+                work = work._replace(work=shared, query=brief, may_read_time=True)
             try:
                 page = await self._pending.query(request, collection, search, work)
             except NotFound:

@@ -43,7 +43,6 @@ from raftdoc.query.reads.answers import FindResult, ReadSteps, ReadWork
 from raftdoc.query.reads.paging import RemainingRows
 from raftdoc.query.reads.prepared import PreparedRead, ReadSpec, needs_default_collation
 from raftdoc.query.reads.requests import GetManyQuery
-from raftdoc.query.reads.short import may_be_short, read_short_result, try_short_first
 from raftdoc.query.sharded.share import ShardResponse
 from raftdoc.query.spill import RequestSpillFiles, SpillFile, SpillStore
 from raftdoc.read_sets.dependencies import joined_collections, uses_synonyms
@@ -145,43 +144,50 @@ class QueryRunner:
             InvalidQuery, InvalidCursor: raised by the work.
         """
         started_ns, deadline_ns = self._now_ns(), request.deadline_ns
-        if max_time_ms is not None:
-            deadline_ns = min(deadline_ns, started_ns + max_time_ms * NS_PER_MS)
-        read, route = work.value if isinstance(work, PreparedRead) else None, request.route
-        permitted, row_filter = request, None
-        if request.caller is not None:
-            permitted, row_filter = await self._resolve_rights(request, database, collection, read, body)
-        reader = (
-            await self._open_reader(request, database, collection, work)
-            if machine is None
-            else machine.open_reader(is_deferred=True)
+        deadline_ns = deadline_ns if max_time_ms is None else min(deadline_ns, started_ns + max_time_ms * NS_PER_MS)
+        read, start, needs_time = (
+            (work.value, work.work, work.may_read_time) if type(work) is PreparedRead else (None, work, True)
         )
-        spill = RequestSpillFiles(self.spill, request.user)
-        budget = request.report.work = QueryBudget(spill=spill, joined_reads=request.joined_reads)
-        now = date_value(request.now_ms or self._wall_ms())
+        if machine is None:
+            permitted, row_filter = await self._resolve_rights(request, database, collection, read, body)
+            is_brief = permitted is request and _can_run_inline(work, body)
+            reader = await self._open_reader(request, database, collection, work)
+        else:
+            permitted = request
+            row_filter = None if request.caller is None else row_filter_of(request, database, collection)
+            is_brief, reader = True, machine.open_reader(is_deferred=True)
+        spill, route = RequestSpillFiles(self.spill, request.user), request.route
+        budget = request.report.work = QueryBudget(on_loop=is_brief, spill=spill, joined_reads=request.joined_reads)
+        now = date_value(request.now_ms or self._wall_ms()) if needs_time or row_filter is not None else None
         # The time is good enough as a seed: the random numbers have to be uniform, not unpredictable.
-        context = EvaluationContext(now, {}, seed=started_ns, reader=reader, budget=budget, held=[])
+        context = EvaluationContext(now, {}, started_ns, reader, None, budget, [])
         try:
             if request.caller is not None:
                 context.reader = PermittedDocuments(reader, permitted, database)
-            budget.on_loop = permitted is request and (machine is not None or _can_run_inline(work, body))
-            budget.can_hold_much = read is not None and may_use_much_memory(read.kind, read.body)
             documents = reader.collection(collection, row_filter, taken_for=route and route.distribution)
             if documents.has_collation and (takes_default if read is None else needs_default_collation(*read[:2])):
                 raise DefaultCollation.for_name(collection)
-            start = partial(self._start_read, partial(work, documents, context), read, budget, can_restart)
-            if machine is None and budget.on_loop and isinstance(work, PreparedRead) and may_be_short(work):
-                start = partial(try_short_first, work, documents, self._plan_cache, budget, start)
-            steps = start() if route is None else self._start_in_shard(request, reader, collection, start)
-            answer = None
+            how = partial(start, documents, context), read, budget, can_restart
+            steps = (
+                self._start_read(*how)
+                if route is None
+                else self._start_in_shard(request, reader, collection, partial(self._start_read, *how))
+            )
+            answer: Any = None
             try:
-                answer = await self.run_steps(steps, budget, deadline_ns, request.cancellation, reader)
+                if (answer := self._run_first_slice(steps, budget, deadline_ns)) is None:
+                    budget.can_hold_much = read is not None and may_use_much_memory(read.kind, read.body)
+                    answer = await self._pin_and_continue(request, reader, steps, budget, deadline_ns)
+                elif read is not None:
+                    # Let the generators return. Closing them would raise an exception in each.
+                    next(steps, None)
             finally:
                 steps.close()
                 self._record_usage(request, request.report.group, documents, budget, answer)
             if spill.files and isinstance(answer, FindResult) and isinstance(answer.rest, RemainingRows):
                 spill.detach(answer.rest.spool.file)
-            return answer
+            result: ResultT = answer
+            return result
         except Fatal as error:
             # Safety: stop the node here. The caller may report the error for a single statement, and the node would
             # keep running.
@@ -196,37 +202,14 @@ class QueryRunner:
             if context.held or spill.files:
                 self._release(context, spill)
 
-    def try_run_short(
-        self,
-        request: Request,
-        database: str,
-        collection: str,
-        read: PreparedRead[Any],
-        machine: DatabaseMachine | PinnedState,
-    ) -> Any:
-        """Fast path of `run` for a short find (see `query.reads.short`). Return None if the caller must use `run`."""
-        route, backlog = request.route, current_backlog()
-        if not may_be_short(read) or (route is not None and (route.collection_id or route.is_by_rights)):
-            return None
-        if self._overrun_ns >= ITERATION_OVERRUN_NS_MAX or (backlog is not None and backlog.credit_ns <= 0):
-            return None
-        row_filter = None if request.caller is None else row_filter_of(request, database, collection)
-        started_ns, budget, reader = self._now_ns(), QueryBudget(on_loop=True), machine.open_reader(is_deferred=True)
-        try:
-            documents = reader.collection(collection, row_filter, taken_for=route and route.distribution)
-            if route is not None:
-                reader.check_readable(collection)
-            page = read_short_result(read, documents, self._plan_cache, budget)
-        finally:
-            reader.close()
-        spent_ns = budget.spent_ns = self._now_ns() - started_ns
-        charge_current_tenant(spent_ns)
-        if spent_ns > SLICE_NS:
-            self._add_overrun(spent_ns - SLICE_NS)
-        if page is not None:
-            request.report.work = budget
-            self._record_usage(request, request.report.group, documents, budget, page)
-        return page
+    async def _pin_and_continue(
+        self, request: Request, reader: DatabaseReader, steps: ReadSteps[ResultT], budget: QueryBudget, deadline_ns: int
+    ) -> ResultT:
+        reader.pin()
+        # Suspend once before taking any lock. If the query was started eagerly, it resumes only when its caller awaits
+        # it, and a lock taken now would block other queries until then.
+        await asyncio.sleep(0)
+        return await self._run_remaining_slices(steps, budget, deadline_ns, request.cancellation)
 
     async def _resolve_rights(
         self, request: Request, database: str, collection: str, read: ReadSpec | None, body: JsonValue
@@ -236,6 +219,8 @@ class QueryRunner:
         If the query reads the chunks of stored files, the returned request also lists the files that the caller may
         read.
         """
+        if request.caller is None:
+            return request, None
         asked, pending = ({"filter": body}, None) if read is None else (read.body, read.pending)
         permitted = await self._reads.chunk_access.for_query(request, database, collection, asked, [pending])
         if permitted is request:
@@ -494,12 +479,10 @@ class QueryRunner:
         budget: QueryBudget,
         deadline_ns: int,
         cancellation: Cancellation | None = None,
-        reader: DatabaseReader | None = None,
     ) -> ResultT:
         """Run the steps until they yield a result: inline if they are brief, otherwise in time slices.
 
-        If a write needs the result, `cancellation` is that write's cancellation. `reader` may be a deferred reader,
-        which has no engine snapshot yet. This method pins it before the first `await`.
+        If a write needs the result, `cancellation` is that write's cancellation.
 
         Raises:
             DeadlineExceeded: the deadline passed.
@@ -508,11 +491,6 @@ class QueryRunner:
         """
         if (answer := self._run_first_slice(steps, budget, deadline_ns)) is not None:
             return answer
-        if reader is not None:
-            reader.pin()
-            # Suspend once before taking any lock. If the query was started eagerly, it resumes only when its caller
-            # awaits it, and a lock taken now would block other queries until then.
-            await asyncio.sleep(0)
         return await self._run_remaining_slices(steps, budget, deadline_ns, cancellation)
 
     def _run_first_slice(
@@ -530,13 +508,10 @@ class QueryRunner:
             more_ns = LONE_FIRST_SLICE_FACTOR * SLICE_NS - (budget.spent_ns - before_ns)
             answer = self._run_slice(steps, budget, deadline_ns, more_ns, is_first=True) if more_ns > 0 else None
         if (overrun_ns := budget.spent_ns - before_ns - SLICE_NS) > 0:
-            self._add_overrun(overrun_ns)
+            if not self._overrun_ns:
+                asyncio.get_running_loop().call_soon(self._reset_overrun)
+            self._overrun_ns += overrun_ns
         return answer
-
-    def _add_overrun(self, overrun_ns: int) -> None:
-        if not self._overrun_ns:
-            asyncio.get_running_loop().call_soon(self._reset_overrun)
-        self._overrun_ns += overrun_ns
 
     def _may_extend_first_slice(self, budget: QueryBudget) -> bool:
         """Return whether a query has paused only because its time was up, and no other query is waiting."""

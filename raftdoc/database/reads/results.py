@@ -170,12 +170,10 @@ class QueryResultStore:
                 return None
             request.report.indexes = ((pinned.replica.group, pinned.source.applied_index),)
         request.report.last_read = collection, work.value.body.get("pipeline")
-        state = pinned or machine
-        result: ResultT | None = self._queries.try_run_short(request, database, collection, work, state)
-        if result is not None:
-            return result
         run: Any = self._queries.run if work.paging is None else self._run_and_retain
-        return start_eagerly(run(request, database, collection, work, max_time_ms=max_time_ms, machine=state))
+        return start_eagerly(
+            run(request, database, collection, work, max_time_ms=max_time_ms, machine=pinned or machine)
+        )
 
     def query_for_peer(self, request: Request, *arguments: Any) -> MaybeAwaitable[Any]:
         """Like `query_here`. On the fast path, the response leaves in the cycle in which the query has arrived."""

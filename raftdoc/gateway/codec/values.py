@@ -62,6 +62,8 @@ from raftdoc.primitives.type_tags import (
     TIMESTAMP_TAG,
 )
 from raftdoc.query.expressions.calendar import tagged_date
+from raftdoc.query.filters.normal import is_ordinary_scalar
+from raftdoc.query.filters.spellings import ScalarTypes
 
 ESCAPED_NUL: Final = b"\\u0000"
 """The NUL character as it is escaped in JSON."""
@@ -174,6 +176,17 @@ JSON_CONVERTERS_BY_TYPE: Final[Mapping[type, Callable[[Any], JsonValue]]] = Mapp
     }
 )
 """Maps each BSON type to the function that converts its values to JSON."""
+
+
+def _convert_ordinary_scalar(value: Any) -> JsonValue:
+    if type(value) in _ALWAYS_ORDINARY_TYPES:
+        return JSON_CONVERTERS_BY_TYPE[type(value)](value)
+    made = bson_to_json(value) if type(value) in (float, Decimal128, str, int, bool) else None
+    return made if is_ordinary_scalar(made) else None
+
+
+_ALWAYS_ORDINARY_TYPES: Final = frozenset({Int64, ObjectId, DatetimeMS, bytes, Binary, Timestamp})
+BSON_SCALARS: Final = ScalarTypes(frozenset({str, int, bool}), _convert_ordinary_scalar)
 
 
 def json_to_bson(value: Any) -> Any:

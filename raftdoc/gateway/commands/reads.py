@@ -23,6 +23,7 @@ from raftdoc.gateway.change_streams.streams import CHANGE_STREAM_STAGE, ChangeSt
 from raftdoc.gateway.codec.converter import BsonBatchConverter
 from raftdoc.gateway.codec.documents import encode_values
 from raftdoc.gateway.codec.encoding import DocumentArray
+from raftdoc.gateway.codec.values import BSON_SCALARS
 from raftdoc.gateway.commands.batches import (
     CursorDependencies,
     FindBatchSource,
@@ -55,6 +56,7 @@ from raftdoc.gateway.protocol.failures import (
     snapshot_too_old_error,
 )
 from raftdoc.gateway.protocol.framing import Body
+from raftdoc.gateway.reads.aggregates import look_up_aggregate
 from raftdoc.gateway.reads.cursors import BATCH_BYTES, FIRST_BATCH_DOCUMENTS, FIRST_PAGE_SIZE, CursorRegistry
 from raftdoc.gateway.reads.finds import FindSize, PreparedFind, build_find_body, parse_find_size, prepare_find
 from raftdoc.gateway.reads.without_input import DOCUMENTS_STAGE, run_on_documents, run_without_input
@@ -74,8 +76,7 @@ from raftdoc.limits import LIST_LIMIT_MAX, QUERY_PARSED_AT_ONCE_BYTES_MAX
 from raftdoc.node.parser import InputParser
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.filters.named import extract_filter_id
-from raftdoc.query.filters.normal import normalize_filter
-from raftdoc.query.filters.shapes import prepare_filter
+from raftdoc.query.filters.shapes import prepare_filter, try_bind_spelling
 from raftdoc.query.plans.inline_cost import INLINE_STAGE_OPERATORS, bson_vector_bytes, can_run_inline
 from raftdoc.query.reads import answers, requests
 from raftdoc.query.reads.answers import FindResult, ReadWork, ValuesResult
@@ -164,13 +165,16 @@ class ReadCommands:
         find = prepare_find(command.body) if command.is_short and not command.reads_snapshot else None
         if find is None:
             return self._find(command)
-        spec = command.get_json("filter")
-        if not spec and _is_check_for_chunks(command, find):
+        filter_: Filter | None
+        if (known := try_bind_spelling(command.body.get("filter"), "/filter", BSON_SCALARS)) is not None:
+            spec, filter_ = known
+        elif not (spec := command.get_json("filter")) and _is_check_for_chunks(command, find):
             return self._find_any_chunk(command, find.collection)
-        normal = normalize_filter(spec)
+        else:
+            filter_ = None if spec is None else prepare_filter(spec)
         if command.is_in_transaction and (transaction := self._transactions.get_for_running_command(command)):
-            return self._find_in_transaction(command, transaction, find, spec, normal)
-        if find.has_only_filter and type(spec) is dict:
+            return self._find_in_transaction(command, transaction, find, spec, filter_)
+        if find.has_only_filter and filter_ is not None and type(normal := filter_.spec) is dict:
             found = self._database.find_by_key(command.request, command.database, find.collection, normal)
             if type(found) is list and (
                 (batch := self._converter.try_convert_inline((found[0].body,) if found else ())) is not None
@@ -178,7 +182,6 @@ class ReadCommands:
                 return _build_single_batch_response(find.namespace, batch)
             if found is not None:
                 return self._finish_find_by_key(command, find, found)
-        filter_ = None if spec is None else prepare_filter(spec, normal=normal)
         return self._start_find(command, None, find, spec, filter_)
 
     async def _finish_find_by_key(self, command: MongoCommand, find: PreparedFind, started: KeyLookup) -> Body:
@@ -198,15 +201,15 @@ class ReadCommands:
         return response if response["cursor"]["firstBatch"] else await self._find(command)
 
     def _find_in_transaction(
-        self, command: MongoCommand, transaction: OpenTransaction, find: PreparedFind, spec: Any, normal: JsonValue
+        self, command: MongoCommand, transaction: OpenTransaction, find: PreparedFind, spec: Any, filter_: Filter | None
     ) -> CommandResult:
         """Run a find as a read by id if its filter leads to one document, and otherwise as a query."""
-        reader, is_by_filter = self._reader_of(transaction), find.has_only_filter and type(spec) is dict
-        if is_by_filter and len(spec) == 1 and (id := extract_filter_id(spec)) is not None:
-            return self._get_in_transaction(reader, command, find, id, None)
-        filter_, takes_any = None if spec is None else prepare_filter(spec, normal=normal), find.size.limit == 1
-        if is_by_filter and filter_ is not None and (takes_any or extract_filter_id(normal) is not None):
-            is_brief = filter_.is_brief or can_run_inline(normal)
+        reader, takes_any = self._reader_of(transaction), find.size.limit == 1
+        if find.has_only_filter and filter_ is not None:
+            if len(spec) == 1 and (id := extract_filter_id(spec)) is not None:
+                return self._get_in_transaction(reader, command, find, id, None)
+            may_have_key = takes_any or extract_filter_id(filter_.spec) is not None
+            is_brief = may_have_key and (filter_.is_brief or can_run_inline(filter_.spec))
             if is_brief and (id := reader.find_key(find.collection, filter_, takes_any=takes_any)) is not None:
                 return self._get_in_transaction(reader, command, find, id, filter_)
         if not transaction.has_unsharded_snapshot:
@@ -240,7 +243,7 @@ class ReadCommands:
     ) -> CommandResult:
         """Bind a prepared find to its filter, and start the find. `spec` is the filter's JSON, `filter_` is parsed."""
         read = find.read if filter_ is None else find.read.with_filter(spec, filter_)
-        if find.computes_fields or read.query.filter.uses_expressions or command.request.caller is not None:
+        if read.may_read_time or command.request.caller is not None:
             # Fix the command's time now, so that all pages see the same `$$NOW`. A row filter may use it too.
             self.get_command_time_ms(command)
         started = self._start_query(command, reader, find.collection, read)
@@ -467,6 +470,32 @@ class ReadCommands:
     # aggregate, count, distinct -------------------------------------------------------------------
 
     def aggregate(self, command: MongoCommand) -> CommandResult:
+        transaction = self._transactions.get_for_running_command(command)
+        can_start = _can_start_inline(command, transaction)
+        lookup = look_up_aggregate(command.body) if can_start else None
+        if lookup is not None and (prepared := lookup.slot.entry):
+            self.get_command_time_ms(command)
+            request = lookup.build_request(prepared)
+            return self._start_pipeline(command, transaction, prepared.collection, request, prepared.batch_size)
+        pipeline, collection = self._check_pipeline(command), _parse_aggregate_collection(command)
+        # Try the fast path. A brief pipeline has no stage that the gateway has to run itself.
+        if not (collection and can_start and BRIEF_STAGES.issuperset(chain(*pipeline))):
+            return self._aggregate(command, collection, pipeline)
+        size = _parse_batch_size(command.cursor_options())
+        try:
+            request = requests.parse_aggregate({"pipeline": pipeline})
+        except InvalidQuery:
+            if can_run_inline(pipeline, INLINE_STAGE_OPERATORS):
+                raise
+            # Let the general path raise. It may report the error differently, for example as an error in a count's
+            # filter.
+            return self._aggregate(command, collection, pipeline)
+        if lookup is not None:
+            lookup.offer(collection, size, pipeline)
+        return self._start_pipeline(command, transaction, collection, request, size)
+
+    def _check_pipeline(self, command: MongoCommand) -> list[Any]:
+        """Return the pipeline of a command as JSON, with the values of its variables."""
         if "pipeline" not in command.body:
             raise CommandRefused("BSON field 'aggregate.pipeline' is missing but a required field", MISSING_FIELD)
         pipeline = command.evaluate_variables(self.get_command_time_ms(command)).substitute_in_pipeline(
@@ -489,26 +518,17 @@ class ReadCommands:
                 *OPTIONS_BY_REPORT_STAGE,
             }:
                 raise CommandRefused(f"{name} cannot be in a multi-document transaction.", NOT_SUPPORTED_IN_TRANSACTION)
-        collection = _parse_aggregate_collection(command)
-        transaction = self._transactions.get_for_running_command(command)
-        # Try the fast path. A brief pipeline has no stage that the gateway has to run itself.
-        if collection and _can_start_inline(command, transaction) and BRIEF_STAGES.issuperset(chain(*pipeline)):
-            return self._start_pipeline(command, transaction, collection, pipeline)
-        return self._aggregate(command, collection, pipeline)
+        return pipeline
 
     def _start_pipeline(
-        self, command: MongoCommand, transaction: OpenTransaction | None, collection: str, pipeline: list[Any]
+        self,
+        command: MongoCommand,
+        transaction: OpenTransaction | None,
+        collection: str,
+        request: ReadRequest[AggregateQuery],
+        size: int | None,
     ) -> CommandResult:
         """Fast path of `_aggregate`, like `_start_find`."""
-        size = _parse_batch_size(command.cursor_options())
-        try:
-            request = requests.parse_aggregate({"pipeline": pipeline})
-        except InvalidQuery:
-            if can_run_inline(pipeline, INLINE_STAGE_OPERATORS):
-                raise
-            # Let the general path raise. It may report the error differently, for example as an error in a count's
-            # filter.
-            return self._aggregate(command, collection, pipeline)
         read = PreparedRead.from_request(request, answers.make_aggregate_work, FIRST_PAGE_SIZE)
         reader = None if transaction is None else self._reader_of(transaction)
         started = self._start_query(command, reader, collection, read)

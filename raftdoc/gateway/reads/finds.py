@@ -58,8 +58,6 @@ class PreparedFind(FrozenRecord, frozen=True):
     """The read of the first page, without a filter."""
     has_only_filter: bool
     """Whether the find has no sort, projection or skip."""
-    computes_fields: bool
-    """Whether the projection may have expressions."""
 
 
 def prepare_find(body: Body) -> PreparedFind | None:
@@ -91,8 +89,7 @@ def _prepare_options(encoded: bytes) -> PreparedFind | None:
         return None
     paging = find_paging(request.query, size.limit or NO_LIMIT, is_single=size.is_single)
     read = PreparedRead.from_request(request, answers.make_find_work, paging)
-    computes_fields = request.query.projection is not None and request.query.projection.may_raise
-    return PreparedFind(collection, f"{database}.{collection}", size, read, not body, computes_fields)
+    return PreparedFind(collection, f"{database}.{collection}", size, read, not body)
 
 
 def find_paging(query: FindQuery, rows_left: int, *, is_single: bool) -> Paging | None:

@@ -48,7 +48,7 @@ from raftdoc.query.filters.fields import fields_of_filter, iter_conjuncts
 from raftdoc.query.filters.matcher import Predicate, compile_filter
 from raftdoc.query.filters.parser import FilterParser
 from raftdoc.query.filters.position import ArrayPositions, CountCallback, find_positions, position_at
-from raftdoc.query.filters.selector import Selector, build_selector, find_required_text
+from raftdoc.query.filters.selector import Selector, SelectorTemplate, build_selector
 from raftdoc.query.spec_size import LONG_QUERY_LIMITS, SizeLimits, check_spec_size
 
 
@@ -77,12 +77,30 @@ def parse_filter(
     return Filter(root, parser.deferred_error, is_at_apply=limits is not LONG_QUERY_LIMITS)
 
 
+class Residual(Record):
+    """The conditions of a filter that the ranges of a cached plan do not decide. It has no values of the filter."""
+
+    positions: tuple[int, ...]
+    """Their positions among the filter's conjuncts."""
+    selector: SelectorTemplate | None = None
+    fields: frozenset[str] | None = None
+    """The top-level fields that they read.
+
+    These two are set only for a `shapes.ShapedFilter`, which can then be tested without building its syntax tree. Other
+    filters that share a plan may test other fields.
+    """
+
+    def select_from(self, root: FilterNode) -> FilterNode:
+        nodes = tuple(map(iter_conjuncts(root).__getitem__, self.positions))
+        return nodes[0] if len(nodes) == 1 else And(nodes)
+
+
 class BoundFilter(Record):
     """A filter with the state for one scan of stored documents. Not thread-safe."""
 
     filter: Filter
-    _node: FilterNode
-    """The part of `filter` to test: its root, or a subtree."""
+    _residual: Residual | None
+    """The part of `filter` to test, or None for all of it."""
     _context: EvaluationContext | None
     can_select: bool
     """Whether `select` may test documents in batches.
@@ -90,11 +108,15 @@ class BoundFilter(Record):
     It decodes only the tested fields, so they must be known. It may also test a document twice or reorder the
     conditions, which is safe only without expressions.
     """
-    _predicate: Predicate | None = None
     _selector: Selector | None = None
+    _predicate: Predicate | None = None
     _decode: FieldsDecoder | None = None
     _required_text: bytes = b""
-    """If set, documents whose JSON lacks these bytes are not decoded: see `find_required_text`."""
+    """If set, documents whose JSON lacks these bytes are not decoded: see `Selector.find_required_text`."""
+
+    @property
+    def _node(self) -> FilterNode:
+        return self.filter.root if self._residual is None else self._residual.select_from(self.filter.root)
 
     def matches(self, document: JsonValue) -> bool:
         # Compile the predicate on first use. `select` tests most documents without it, so it is often not needed.
@@ -117,14 +139,15 @@ class BoundFilter(Record):
             return None, None
         if self._selector is None:
             self._selector = build_selector(self._node)
-        loop, operands = self._selector
+        loop, operands = self._selector.loop, self._selector.operands
         try:
             if len(bodies) < DECODED_TOGETHER_MIN:
                 documents = [*map(orjson.loads, bodies)]
                 return loop.select(documents, self.matches, *operands), documents
             if self._decode is None:
-                self._decode = choose_fields_decoder(fields_of_filter(self._node))
-                self._required_text = find_required_text(self._node)
+                known = None if self._residual is None else self._residual.fields
+                self._decode = choose_fields_decoder(known or fields_of_filter(self._node))
+                self._required_text = self._selector.find_required_text()
             if not self._required_text:
                 return loop.select(self._decode(bodies), self.matches, *operands), None
             candidates = [*compress(count(), map(contains, bodies, repeat(self._required_text)))]
@@ -212,9 +235,9 @@ class Filter:
             return self.match_with_cost(document)[0]
         return self.bind(context)(document)
 
-    def bind_stored(self, context: EvaluationContext | None, residual: FilterNode | None = None) -> BoundFilter:
+    def bind_stored(self, context: EvaluationContext | None, residual: Residual | None = None) -> BoundFilter:
         """Like `bind`, for a run that reads stored documents. With a `residual`, only that part is tested."""
-        return BoundFilter(self, residual or self.root, context, not self.uses_expressions and self.fields is not None)
+        return BoundFilter(self, residual, context, not self.uses_expressions and self.fields is not None)
 
     def matches_json(self, document: bytes) -> bool:
         """Return whether a document in normalized JSON matches."""

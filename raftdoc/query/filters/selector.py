@@ -21,7 +21,7 @@ names and values are passed as arguments, so similar filters share one loop.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 from itertools import compress, count
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -30,6 +30,7 @@ from raftdoc.document.json_writer import encode_json
 from raftdoc.document.path import MISSING
 from raftdoc.document.types import RANK_NULL
 from raftdoc.primitives.generated import SOURCES_MAX, compile_function, indent
+from raftdoc.primitives.records import Record
 from raftdoc.query.filters.ast import Compare, Exists, FilterNode, In, Not, TypeIs
 from raftdoc.query.filters.fields import iter_conjuncts
 
@@ -92,8 +93,53 @@ class SelectorLoop:
         return self.select(documents, matches, *operands)
 
 
-Selector: TypeAlias = tuple[SelectorLoop, list[Any]]
-"""A compiled loop, and the field names and values to call it with."""
+class Selector(Record):
+    """A compiled loop, and the field names and values to call it with."""
+
+    loop: SelectorLoop
+    operands: list[Any]
+    conditions: list[tuple[FilterNode, int]]
+    """The conditions that have a value, each with the position of that value among the operands."""
+    equalities: list[int]
+    """The positions of the values that a field must equal."""
+
+    def find_required_text(self) -> bytes:
+        """Return a substring of the JSON of every matching document, or b"" if none is known.
+
+        A string has only one canonical JSON encoding. So if a field must equal a string, the document contains that
+        encoding.
+        """
+        strings = [value for value in map(self.operands.__getitem__, self.equalities) if type(value) is str]
+        return encode_json(max(strings, key=len)) if strings else b""
+
+
+class SelectorTemplate(Record):
+    """The selector of all filters with one shape."""
+
+    selector: Selector
+    places: tuple[tuple[int, int], ...]
+    """The position of each value among the operands, and among the values of a filter."""
+
+    @classmethod
+    def try_build(cls, root: FilterNode, leaves: Sequence[FilterNode]) -> SelectorTemplate | None:
+        """`leaves` are the conditions of the filter's values, in order. Return None if the loop tests a list."""
+        selector, positions = build_selector(root), {id(leaf): at for at, leaf in enumerate(leaves)}
+        if any(type(node) is not Compare for node, _ in selector.conditions):
+            return None
+        places = tuple([(at, positions[id(node)]) for node, at in selector.conditions])
+        template = cls(selector._replace(conditions=[]), places)
+        # Don't retain a user's values.
+        return cls(template.bind([None] * len(leaves)), places)
+
+    def bind(self, values: Sequence[Any]) -> Selector:
+        operands = self.selector.operands.copy()
+        for at, position in self.places:
+            operands[at] = value = values[position]
+            # Without types, as for a date, the loop leaves every document that has the field to the general predicate.
+            operands[at - 1] = _TYPES_COMPARED_WITH.get(type(value), ())
+        return self.selector._replace(operands=operands)
+
+
 _get_loop: Final = lru_cache(SOURCES_MAX)(SelectorLoop)
 
 
@@ -104,6 +150,8 @@ def build_selector(root: FilterNode) -> Selector:
     """
     forms: list[_Form] = []
     operands: list[Any] = []
+    conditions: list[tuple[FilterNode, int]] = []
+    equalities: list[int] = []
     nodes = iter_conjuncts(root)
     for whole in nodes[:CONDITIONS_MAX]:
         node = whole.child if type(whole) is Not else whole
@@ -125,18 +173,11 @@ def build_selector(root: FilterNode) -> Selector:
         if len(node.path) <= PATH_NAMES_MAX and "$" not in "".join(node.path):
             forms.append((test, node is not whole, len(node.path)))
             operands += *node.path, types, value
-    return _get_loop(tuple(forms), len(forms) == len(nodes)), operands
-
-
-def find_required_text(root: FilterNode) -> bytes:
-    """Return a substring of the JSON of every matching document, or b"" if none is known.
-
-    A string has only one canonical JSON encoding. So if a field must equal a string, the document contains that
-    encoding.
-    """
-    equal = [node.value for node in iter_conjuncts(root) if type(node) is Compare and node.op == "$eq"]
-    strings = [value for value in equal if type(value) is str]
-    return encode_json(max(strings, key=len)) if strings else b""
+            if value is not None:
+                conditions.append((node, len(operands) - 1))
+            if test is _COMPARISONS["$eq"] and node is whole:
+                equalities.append(len(operands) - 1)
+    return Selector(_get_loop(tuple(forms), len(forms) == len(nodes)), operands, conditions, equalities)
 
 
 def _compile_loop(forms: tuple[_Form, ...], *, is_whole: bool) -> Callable[..., list[int]]:

@@ -5,6 +5,8 @@
 The shape is parsed into a tree, which is cached. Each request then binds its own values into a copy of that tree. The
 values are the regular expressions, and the literals that do not affect parsing. A short `$expr` stays in the shape.
 
+A filter whose exact spelling has been seen before skips even the extraction of its shape: see `spellings`.
+
 A filter with a search operator or a long list bypasses the cache. An invalid filter is parsed again in full, so that
 its error message does not depend on the cache.
 """
@@ -12,6 +14,7 @@ its error message does not depend on the cache.
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterator
+from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 import orjson
@@ -21,10 +24,11 @@ from raftdoc.document.tagged import tag_of
 from raftdoc.document.value import JsonValue
 from raftdoc.errors import InvalidQuery
 from raftdoc.primitives.type_tags import TAGS
+from raftdoc.query.context import EvaluationContext
 from raftdoc.query.expressions.scope import SpecParseState
 from raftdoc.query.filters.ast import All, And, Compare, ElemMatch, FilterNode, In, Nor, Not, Or, Regex
 from raftdoc.query.filters.collated import apply_collation
-from raftdoc.query.filters.filter import Filter, parse_filter
+from raftdoc.query.filters.filter import BoundFilter, Filter, Residual, parse_filter
 from raftdoc.query.filters.normal import (
     COMPARISONS,
     LOGICAL_OPERATORS,
@@ -33,6 +37,7 @@ from raftdoc.query.filters.normal import (
     normalize_filter,
 )
 from raftdoc.query.filters.operators import is_value_elem_match, parse_regex
+from raftdoc.query.filters.spellings import JSON_SCALARS, ScalarTypes, Spelling, UnsupportedSpelling, find_group
 from raftdoc.query.prepared_cache import SHAPE_BYTES_MAX, get_slot, is_small_when_parsed
 from raftdoc.query.spec_size import check_spec_size
 from raftdoc.query.values.collation import Collation
@@ -96,6 +101,10 @@ class ShapedFilter(Filter):
             node, shape = node.children[-1], shape.children[-1]
         return node  # type: ignore[no-any-return]
 
+    def bind_stored(self, context: EvaluationContext | None, residual: Residual | None = None) -> BoundFilter:
+        template = None if residual is None else residual.selector
+        return BoundFilter(self, residual, context, True, None if template is None else template.bind(self.values))
+
     def restrict_to(self, outer: Filter | None) -> Filter:
         if type(outer) is not ShapedFilter:
             return super().restrict_to(outer)
@@ -113,17 +122,28 @@ class _Template(NamedTuple):
     """Whether a request may build its syntax tree lazily, which requires that inserting its values cannot fail."""
     has_lists: bool
 
+    def defer(self, values: list[Any], spec: JsonValue) -> ShapedFilter:
+        """Return the filter with these ordinary values. `spec` is its normal form.
 
-def prepare_filter(
-    spec: JsonValue, collation: Collation | None = None, pointer: str = "/filter", *, normal: JsonValue = None
-) -> Filter:
-    """Return the filter of a request, in normal form. `normal` is `normalize_filter(spec)`, if the caller has it.
+        Raises:
+            InvalidQuery, orjson.JSONEncodeError: the values are too large.
+        """
+        filter, text, _, has_lists = self
+        # Only long values can exceed the size limits.
+        if not (is_small := len(encode_json(values)) <= BRIEF_VALUES_BYTES_MAX):
+            check_spec_size(spec, "")
+        shape = (text, *[len(each).bit_length() for each in values if type(each) is tuple]) if has_lists else text
+        return ShapedFilter(filter, shape, values, spec, filter.is_brief and is_small)
+
+
+def prepare_filter(spec: JsonValue, collation: Collation | None = None, pointer: str = "/filter") -> Filter:
+    """Return the filter of a request, in normal form.
 
     Raises:
         InvalidQuery: it is not valid. The pointer refers to `spec` as it is written.
     """
-    normal = normal or normalize_filter(spec)
-    if (filter := try_parse_by_shape(normal, collation, pointer)) is None:
+    if (filter := try_prepare_by_shape(spec, collation, pointer)) is None:
+        normal = normalize_filter(spec)
         try:
             filter = _parse_whole(normal, collation, pointer)
         except InvalidQuery:
@@ -134,6 +154,39 @@ def prepare_filter(
     return filter
 
 
+def try_prepare_by_shape(
+    spec: JsonValue, collation: Collation | None, pointer: str, is_stored: bool = True
+) -> Filter | None:
+    """Like `prepare_filter`, but return None if the filter has no shape. For `is_stored`, see `normalize_filter`."""
+    if collation is None and (known := try_bind_spelling(spec, pointer, JSON_SCALARS)) is not None:
+        return known[1]
+    filter = try_parse_by_shape(normal := normalize_filter(spec, is_stored), collation, pointer)
+    if type(filter) is ShapedFilter and type(spec) is dict and (group := find_group(spec, pointer)).count_miss():
+        with suppress(UnsupportedSpelling):
+            spelling, values = Spelling(spec, MEMBERS_MAX), list[Any]()
+            numbered = normalize_filter(spelling.numbered, is_stored)
+            template = _find_template(_extract_values(normal, [], DEPTH_MAX), pointer)
+            group.add(spelling.compile(numbered, _extract_values(numbered, values, DEPTH_MAX), values, template.defer))
+    return filter
+
+
+def try_bind_spelling(spec: Any, pointer: str, scalars: ScalarTypes) -> tuple[JsonValue, ShapedFilter] | None:
+    """Fast path of `prepare_filter` for a known spelling, without a collation. The filter need not be in JSON.
+
+    Return the filter as JSON and prepared, or None if the fast path does not apply.
+    """
+    plain, convert = scalars
+    try:
+        for bind in find_group(spec, pointer).binders if type(spec) is dict else ():
+            known: tuple[JsonValue, ShapedFilter] | None = bind(spec, plain, convert)
+            if known is not None:
+                return known
+    except (InvalidQuery, orjson.JSONEncodeError):
+        # Leave the error to the general path.
+        return None
+    return None
+
+
 def _parse_whole(spec: JsonValue, collation: Collation | None, pointer: str) -> Filter:
     return parse_filter(spec, pointer, reading=SpecParseState(collation), may_search=True).validate_for_request()
 
@@ -142,27 +195,31 @@ def try_parse_by_shape(spec: JsonValue, collation: Collation | None = None, poin
     """Return what `parse_filter` returns for a request, or None if the filter has no shape."""
     values: list[Any] = []
     try:
-        text = encode_json_trimmed(shape := _extract_values(spec, values, DEPTH_MAX))
-        if len(text) > SHAPE_BYTES_MAX:
-            return None
-        slot = get_slot("filter", text, pointer)
-        template, text, is_deferrable, has_lists = slot.entry = slot.entry or _parse_template(shape, text, pointer)
+        prepared = _find_template(_extract_values(spec, values, DEPTH_MAX), pointer)
+        template, text, is_deferrable, _ = prepared
+        if is_deferrable and collation is None and _are_ordinary(values):
+            return prepared.defer(values, spec)
         is_small = len(encode_json(values)) <= BRIEF_VALUES_BYTES_MAX
         # Only long values, or several patterns together, can exceed the size limits.
-        if not is_small or (not is_deferrable and text.count(b'"$regex"') > 1):
+        if not is_small or text.count(b'"$regex"') > 1:
             check_spec_size(spec, "")
-        is_brief = template.is_brief and is_small
-        if is_deferrable and collation is None and _are_ordinary(values):
-            lengths = [len(each).bit_length() for each in values if type(each) is tuple] if has_lists else None
-            return ShapedFilter(template, text if lengths is None else (text, *lengths), values, spec, is_brief)
         if template.uses_expressions and collation is not None:
             return None
         root = _bind_values(template.root, iter(values))
     except (_NoShape, InvalidQuery, orjson.JSONEncodeError):
         return None
     bound: Filter = template.with_values(root if collation is None else apply_collation(root, collation), spec)
-    bound.is_brief = is_brief
+    bound.is_brief = template.is_brief and is_small
     return bound
+
+
+def _find_template(shape: dict[str, Any], pointer: str) -> _Template:
+    if len(text := encode_json_trimmed(shape)) > SHAPE_BYTES_MAX:
+        raise _NoShape
+    slot = get_slot("filter", text, pointer)
+    template: _Template = slot.entry or _parse_template(shape, text, pointer)
+    slot.entry = template
+    return template
 
 
 def _parse_template(shape: dict[str, Any], text: bytes, pointer: str) -> _Template:

@@ -28,10 +28,11 @@ from typing import Any, Final, Protocol, TypeAlias, TypeVar
 from raftdoc.document.key import BYTE_INVERSION_TABLE, ascending_key, ascending_keys
 from raftdoc.primitives.records import FrozenRecord, Record
 from raftdoc.query.context import QueryBudget
-from raftdoc.query.filters.ast import And, CollatedComparison, Compare, Exists, FilterNode, In, Not, Or, TypeIs
-from raftdoc.query.filters.fields import iter_conjuncts
-from raftdoc.query.filters.filter import Filter
+from raftdoc.query.filters.ast import CollatedComparison, Compare, Exists, FilterNode, In, Not, Or, TypeIs
+from raftdoc.query.filters.fields import fields_of_filter, iter_conjuncts
+from raftdoc.query.filters.filter import Filter, Residual
 from raftdoc.query.filters.normal import SCALAR_TYPES, is_ordinary_scalar
+from raftdoc.query.filters.selector import SelectorTemplate
 from raftdoc.query.filters.shapes import ShapedFilter
 from raftdoc.query.indexes.definition import IndexDefinition
 from raftdoc.query.plans.access import AccessPaths
@@ -90,20 +91,6 @@ class PlanCache:
 
     hits: Tally
     misses: Tally
-
-    def look_up(self, wanted: PlanRequirements, reader: DocumentReader) -> tuple[CacheEntry | None, Plan | None]:
-        """Return the cache entry and the plan for a `ShapedFilter`.
-
-        The plan may be a bad one for the filter's values, so the caller must abort a read that does too much work.
-        """
-        filter: Any = wanted.filter
-        return _bind_entry(
-            (filter.shape, self.describe_frame(wanted, reader, True)), reader, filter, filter.values, None
-        )
-
-    def describe_frame(self, wanted: PlanRequirements, reader: DocumentReader, allows_trial: bool) -> object:
-        """Return the part of a cache key that does not describe the filter."""
-        return self, reader.epoch, wanted.row_count and wanted.row_count.bit_length(), allows_trial, _FRAME_OF(wanted)
 
 
 class QueryShape:
@@ -244,8 +231,6 @@ class _PlanTemplate(FrozenRecord, frozen=True):
     filtered: tuple[_FieldTemplate | None, ...]
     """The fields of the key filter. None stands for a field that may have any key."""
     branches: tuple[_PlanTemplate, ...]
-    undecided: tuple[int, ...] = ()
-    """The positions of the nodes that form the `residual` of the plan."""
 
     @property
     def needs_only_values(self) -> bool:
@@ -253,31 +238,31 @@ class _PlanTemplate(FrozenRecord, frozen=True):
         fields = filter(None, self.fields + self.filtered)
         return all(each.operators for each in fields) and all(each.needs_only_values for each in self.branches)
 
-    def bind(self, filter: Filter, values: Sequence[Any], shape: QueryShape | None) -> Plan | None:
+    def bind(self, values: Sequence[Any], shape: QueryShape | None) -> Plan | None:
         """Return the plan for a filter with these leaf values, or None if their ranges do not fit the template."""
-        plan, prefix = self.plan._replace(), b""
+        prefix = b""
         for position, is_descending in self.equalities:
             key = ascending_key(values[position])
             prefix += key.translate(BYTE_INVERSION_TABLE) if is_descending else key
-        ranges: Any = prefix and [(prefix, prefix_successor(prefix))]
+        ranges: Any = None
         for field in self.fields:
             if not (field_ranges := field.bind(values, shape)):
                 return None
-            ranges = append_field_ranges(ranges, field_ranges) if ranges else field_ranges
-        if ranges:
-            plan.ranges = ranges
+            if ranges or prefix:
+                field_ranges = append_field_ranges(ranges or [(prefix, prefix)], field_ranges)
+            ranges = field_ranges
+        plan = self.plan._replace(
+            ranges=ranges or (prefix and [(prefix, prefix_successor(prefix))]) or self.plan.ranges
+        )
         if self.filtered:
             allowed = tuple([None if field is None else field.bind(values, shape) or () for field in self.filtered])
             if () in allowed:
                 return None
             plan.key_filter = KeyFilter(plan.fields, allowed, None)
         for template in self.branches:
-            if (branch := template.bind(filter, values, shape)) is None:
+            if (branch := template.bind(values, shape)) is None:
                 return None
             plan.branches += (branch,)
-        if self.undecided:
-            left = tuple(map(iter_conjuncts(filter.root).__getitem__, self.undecided))
-            plan.residual = left[0] if len(left) == 1 else And(left)
         return plan
 
 
@@ -287,7 +272,7 @@ class _IndexChoice(FrozenRecord, frozen=True):
     definition: IndexDefinition
     variant: tuple[object, ...]
 
-    def bind(self, _filter: Filter, _values: Sequence[Any], shape: QueryShape | None) -> Plan | None:
+    def bind(self, _values: Sequence[Any], shape: QueryShape | None) -> Plan | None:
         """Return the corresponding plan for a query, or None if the index cannot serve its values in the same way."""
         assert shape is not None, self
         plans = AccessPaths(shape.wanted, shape.list_conjuncts()).plan_by_index(self.definition)
@@ -305,8 +290,6 @@ class CacheEntry(Record):
     """None if the shape cannot be cached, or if its template has failed a trial."""
     work_max: int | None = None
     """How many keys and documents a trial may examine, or None if the template needs no trial."""
-    runs_to_skip: int = 0
-    """The number of upcoming finds with this plan that skip the fast path: see `reads.short.RUNS_SKIPPED`."""
 
 
 class PlanReuse(Record):
@@ -325,18 +308,19 @@ class PlanReuse(Record):
 
     def find_plans(self, wanted: PlanRequirements, reader: DocumentReader, choose: PlanChooser) -> list[Plan]:
         """Return the cached plan for a query, or else the plans from `choose`, of which the first is then cached."""
-        filter = wanted.filter
+        filter, row_count = wanted.filter, wanted.row_count
         # An expression may fail for a document that only one of two plans examines.
         allows_trial = self.allows_trials and not wanted.is_join and not filter.uses_expressions
-        frame = self.cache.describe_frame(wanted, reader, allows_trial)
+        # The part of the cache key that does not describe the filter.
+        frame = self.cache, reader.epoch, row_count and row_count.bit_length(), allows_trial, _FRAME_OF(wanted)
         entry = plan = shape = None
         if type(filter) is ShapedFilter:
-            entry, plan = _bind_entry((filter.shape, frame), reader, filter, filter.values, None)
+            entry, plan = _bind_entry((filter.shape, frame), reader, filter.values, None)
         if plan is None:
             shape = QueryShape(wanted)
             if shape.structure is not None and (entry is None or entry.template is not None):
                 values = [leaf.value if type(leaf) is Compare else leaf.values for leaf in shape.leaves]
-                entry, plan = _bind_entry((shape.structure, frame), reader, filter, values, shape)
+                entry, plan = _bind_entry((shape.structure, frame), reader, values, shape)
         if not allows_trial and plan is not None and entry is not None and entry.work_max is not None:
             plan = plan if _has_few_entries(plan, reader) else None
         if not wanted.is_join:
@@ -399,13 +383,13 @@ class PlanReuse(Record):
 
 
 def _bind_entry(
-    key: tuple[object, ...], reader: DocumentReader, filter: Filter, values: Sequence[Any], shape: QueryShape | None
+    key: tuple[object, ...], reader: DocumentReader, values: Sequence[Any], shape: QueryShape | None
 ) -> tuple[CacheEntry | None, Plan | None]:
     """Return the cache entry for `key` and its plan for `values`. Ignore an entry if the indexes have changed."""
     entry: CacheEntry | None = get_slot(hash(key)).entry
     if entry is None or entry.key != key or entry.indexes != reader.indexes:
         return None, None
-    return entry, None if entry.template is None else entry.template.bind(filter, values, shape)
+    return entry, None if entry.template is None else entry.template.bind(values, shape)
 
 
 def _build_entry(plan: Plan, shape: QueryShape, frame: object, reader: DocumentReader) -> CacheEntry:
@@ -414,10 +398,15 @@ def _build_entry(plan: Plan, shape: QueryShape, frame: object, reader: DocumentR
     template = _build_template(plan, shape, shape.map_sources())
     if template is None:
         return CacheEntry((structure, frame), reader.indexes, _choice_of(plan))
+    undecided = shape.find_undecided(plan)
+    residual = template.plan.residual = Residual(undecided) if undecided else None
     if isinstance(filter, ShapedFilter) and shape.is_plain and template.needs_only_values:
         assert len(shape.leaves) == len(filter.values), filter.shape
         structure = filter.shape
-    return CacheEntry((structure, frame), reader.indexes, template._replace(undecided=shape.find_undecided(plan)))
+        if residual is not None:
+            left = residual.select_from(filter.root)
+            residual.selector, residual.fields = SelectorTemplate.try_build(left, shape.leaves), fields_of_filter(left)
+    return CacheEntry((structure, frame), reader.indexes, template)
 
 
 def _store_candidate(entry: CacheEntry, plan: Plan, budget: QueryBudget) -> None:

@@ -6,7 +6,7 @@ and may be empty, so the consumer can pause after any chunk.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Final, TypeAlias
 
@@ -138,6 +138,31 @@ class EntryScan(Record):
             if edge is not None and edge == test.next_seek_key(read[0], reverse=reverse):
                 self.seek_to(edge, CHUNK_SIZE_INITIAL)
         return passing
+
+
+def try_read_only_id_keys(
+    plan: Plan, reader: DocumentReader, counters: QueryCounters, wanted: int | None
+) -> Iterable[list[bytes]] | None:
+    """Return chunks of the id keys of a plan's documents in its order, or None if whole entries are needed.
+
+    They are needed if the plan tests, sorts or returns the values in them. `wanted`: see `EntryScan`.
+    """
+    index, order = plan.index, plan.order
+    if index is None or order is None or plan.key_filter is not None or plan.is_covered:
+        return None
+    if plan.are_points and index.unique:
+        return None
+    if order.groups == "read" and plan.run_count == 1:
+        return EntryScan(plan, reader, counters, wanted).iter_id_keys()
+    if len(order.keys) > 1 or len(plan.ranges) >= CHUNK_SIZE_MAX:
+        return None
+    # The order is that of the ids, and most such plans find few entries.
+    id_keys = reader.read_id_keys(index, plan.ranges, CHUNK_SIZE_MAX, False)[0]
+    if len(id_keys) == CHUNK_SIZE_MAX:
+        return None
+    counters.keys_examined += len(id_keys)
+    # Remove duplicates, because a document with an array may have several entries.
+    return (sorted({*id_keys}, reverse=order.keys[0].is_descending),)
 
 
 def _clip_each(ranges: Sequence[KeyRange], edge: bytes, reverse: bool) -> list[KeyRange]:

@@ -28,7 +28,7 @@ from raftdoc.query.context import DOCUMENT_STEPS_MAX
 from raftdoc.query.filters.filter import BoundFilter
 from raftdoc.query.indexes.keys import decode_values
 from raftdoc.query.plans.counters import QueryCounters
-from raftdoc.query.plans.entries import CHUNK_SIZE_MAX, EntryChunks, EntryScan
+from raftdoc.query.plans.entries import CHUNK_SIZE_MAX, EntryChunks, EntryScan, try_read_only_id_keys
 from raftdoc.query.plans.fetch import Batch, fetch_batches, fetch_existing, scan_batches
 from raftdoc.query.plans.first_entries import deduplicate_multikey_entries
 from raftdoc.query.plans.index_order import ordered_entries
@@ -147,22 +147,25 @@ def run_plan(
     """
     if skip is not None and skip.left > SKIPPED_KEYS_PER_READ // 4 and after is None and _can_skip_by_keys(plan):
         return _run_after_skipping_keys(plan, reader, counters, row_count, skip, sink)
-    if sink is not None and after is None and _needs_only_id_keys(plan):
-        counters.begin_plan(plan)
-        if row_count is not None and sink.capacity + (skip.left if skip else 0) < row_count:
-            # The sink's capacity is below `row_count`, which means that the caller builds a cursor from the last row.
-            # Read one extra entry, to learn whether another page follows.
-            row_count += 1
-        id_keys = EntryScan(plan, reader, counters, row_count).iter_id_keys()
-        return fetch_matching_rows(id_keys, plan, reader, predicate, counters, skip, sink, id_key_of=None)
-    if plan.index is not None or plan.branches:
+    counters.begin_plan(plan)
+    if not plan.needs_predicate:
+        predicate = None
+    # Without a predicate, the skipped documents need not be fetched.
+    skips = skip if predicate is None and skip is not None and skip.left else None
+    if plan.index is None and not plan.branches:
+        batches = read_by_id(plan, after, row_count, reader, predicate, counters)
+        batches = batches if skips is None else skips.skip_batches(batches)
+        return _match_batches(batches, plan, reader, predicate, counters, skip, sink)
+    id_keys = None
+    if sink is not None and after is None:
+        # If the sink's capacity is below `row_count`, the caller builds a cursor from the last row. Read one extra
+        # entry then, to learn whether another page follows.
+        count = row_count and row_count + (sink.capacity + (skip.left if skip else 0) < row_count)
+        id_keys = try_read_only_id_keys(plan, reader, counters, count)
+    if id_keys is None:
         chunks = iter_plan_entries(plan, reader, counters, after, row_count)
         return fetch_matching_rows(chunks, plan, reader, predicate, counters, skip, sink)
-    counters.begin_plan(plan)
-    predicate = predicate if plan.needs_predicate else None
-    batches = read_by_id(plan, after, row_count, reader, predicate, counters)
-    if predicate is None and skip is not None and skip.left:
-        batches = skip.skip_batches(batches)
+    batches = fetch_batches(id_keys if skips is None else skips.skip_entries(id_keys), None, reader, counters.budget)
     return _match_batches(batches, plan, reader, predicate, counters, skip, sink)
 
 
@@ -170,13 +173,6 @@ def _can_skip_by_keys(plan: Plan) -> bool:
     """Return whether each index key in the ranges is one row, and the rows are in the order of the keys."""
     is_ascending = plan.is_in_key_order and not plan.reverse
     return plan.index is not None and plan.is_exact and plan.has_one_entry_per_document and is_ascending
-
-
-def _needs_only_id_keys(plan: Plan) -> bool:
-    """Return whether a plan scans an index, and neither tests, sorts nor returns the values in its entries."""
-    if plan.index is None or plan.key_filter is not None or plan.is_covered:
-        return False
-    return plan.is_in_key_order and not plan.has_unique_points
 
 
 def _run_after_skipping_keys(
@@ -230,15 +226,13 @@ def iter_plan_entries(
 
 
 def fetch_matching_rows(
-    chunks: Iterator[list[Any]],
+    chunks: EntryChunks,
     plan: Plan,
     reader: DocumentReader,
     predicate: BoundFilter | None,
     counters: QueryCounters,
     skip: RowSkipper | None = None,
     sink: DocumentSink | None = None,
-    *,
-    id_key_of: Callable[[Any], bytes] | None = _ENTRY_ID_KEY,
 ) -> Rows:
     """Fetch the documents that chunks of index entries point to, and yield the rows of those that match."""
     if not plan.needs_predicate:
@@ -247,7 +241,7 @@ def fetch_matching_rows(
     if plan.is_covered:
         batches = _fetch_unless_covered(chunks, plan, reader, counters)
     else:
-        batches = fetch_batches(chunks, id_key_of, reader, counters.budget)
+        batches = fetch_batches(chunks, _ENTRY_ID_KEY, reader, counters.budget)
     return _match_batches(batches, plan, reader, predicate, counters, skip, sink)
 
 
@@ -276,6 +270,7 @@ def _match_batches(
 
     If the caller stops early, the documents after its last match do not count as examined.
     """
+    is_first = True
     for items, bodies in batches:
         matches: Sequence[int] | None = None
         documents = None
@@ -291,7 +286,7 @@ def _match_batches(
                 matches = matches[count:]
             if matches and sink is not None and sink.capacity > 0:
                 taken = matches[: sink.capacity]
-                chosen = bodies[: len(taken)] if predicate is None else [bodies[at] for at in taken]
+                chosen = bodies[: len(taken)] if predicate is None else [*map(bodies.__getitem__, taken)]
                 if sink.try_add_batch(chosen):
                     counted, matches = taken[-1] + 1, matches[len(taken) :]
                     counters.documents_examined += counted
@@ -306,7 +301,10 @@ def _match_batches(
             counters.documents_examined += len(bodies) - counted
         if items and type(items[-1]) is bytes:
             counters.scanned_to = items[-1]
-        yield None
+        # Most queries have only one batch. A pause after it would only delay their result.
+        if not (is_first and matches is not None and counters.budget.on_loop):
+            yield None
+        is_first = False
 
 
 def _match_each(

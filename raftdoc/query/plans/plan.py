@@ -9,7 +9,7 @@ from raftdoc.document import decode_key
 from raftdoc.document.path import Path
 from raftdoc.errors import StateCorrupt
 from raftdoc.primitives.records import Record
-from raftdoc.query.filters.ast import FilterNode
+from raftdoc.query.filters.filter import Residual
 from raftdoc.query.indexes.definition import ID_INDEX_NAME, IndexDefinition
 from raftdoc.query.indexes.searches import KeyRange
 from raftdoc.query.plans.bounds import PathCondition
@@ -65,7 +65,7 @@ class Plan(Record):
     """For `distinct`, the position of the index field that supplies the values."""
     branches: tuple[Plan, ...] = ()
     """The plans for the branches of an `$or`. They share one order, in which they are merged."""
-    residual: FilterNode | None = None
+    residual: Residual | None = None
     """The part of the filter that the ranges do not decide, or None if the whole filter is tested."""
     searched_paths: tuple[Path, ...] = ()
     """If the index computes its keys: the paths whose conditions narrow the ranges."""

@@ -11,7 +11,6 @@
     vector_pipelines  runs the common pipelines with a `$vectorSearch`
     geo_plans     chooses a geospatial index; `geo_search` reads it
     find          a page of documents; `sorted_rows` and `long_finds` sort if no index provides the order
-    short         the first page of a find that examines few documents, without pauses
     count         the number of documents
     distinct      the distinct values at a path
     head          the first stages of a pipeline, as a query; `group_ends` and `sample` are its fast paths

@@ -16,6 +16,7 @@ from raftdoc.document.path import Path
 from raftdoc.errors import InvalidCursor, InvalidQuery, PositionLost
 from raftdoc.errors.mongo_codes import BAD_VALUE
 from raftdoc.limits import KIB, LIST_BYTES_MAX, SCAN_SLICE_BYTES
+from raftdoc.primitives.records import Record, factory
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.plans.counters import QueryCounters
 from raftdoc.query.plans.execute import DocumentSink, MatchedRow, Rows, RowSkipper, new_tuple
@@ -112,10 +113,9 @@ def choose_find_plans(
         InvalidCursor: no plan can continue from the position of its cursor.
         InvalidQuery: the hint names no index that can answer the request.
     """
+    is_page = type(query) is FindQuery and (query.after is not None or query.sort is not None)
     wanted = build_plan_requirements(query, paths, context)
-    if not isinstance(query, FindQuery) or (query.after is None and query.sort is None):
-        return choose_plans(query, reader, wanted, explains=explains)
-    return choose_plans(query, reader, wanted, explains=explains, usable=_rank_plans_for_page)
+    return choose_plans(query, reader, wanted, explains, _rank_plans_for_page if is_page else None)
 
 
 def build_plan_requirements(
@@ -169,10 +169,10 @@ def execute_find(
     """
     end = _tail_position(query, reader) if query.is_tailing else None
     if plans is None:
-        query = apply_row_filter(query, reader)
+        query = query if reader.row_filter is None else apply_row_filter(query, reader)
         plans = choose_find_plans(query, reader, None, context)
-    counters = QueryCounters(documents_max=query.documents_max, budget=context.budget)
-    page = PageBuilder(query, context)
+    counters = QueryCounters(0, 0, query.documents_max, context.budget)
+    page = PageBuilder(query, context, query.limit if query.is_last_page else query.limit - 1)
     skip = RowSkipper(query.effective_skip) if query.skip else None
     run, rows = ordered_rows(plans, query, reader, context, counters, skip, page)
     for row in rows:
@@ -187,26 +187,23 @@ def execute_find(
     yield new_tuple(FindResult, (page.finish(), end, ReadStats.from_counters(run.plan, counters), None))
 
 
-class PageBuilder:
+class PageBuilder(Record):
     """Collects and projects the documents of a result page. A projection that only selects fields runs in batches.
 
     A plan can add documents in bulk, without their cursor positions. If another page may follow, `capacity` leaves out
     the last document, which must arrive as a row because the next page starts at its position.
     """
 
-    __slots__ = (
-        "_context", "_projected_bytes", "_projected_count", "_query", "byte_count", "capacity", "documents", "is_closed"
-    )  # fmt: skip
-
-    def __init__(self, query: FindQuery, context: EvaluationContext) -> None:
-        self._query, self._context = query, context
-        self.capacity = query.limit if query.is_last_page else query.limit - 1
-        self.is_closed = False
-        self.documents: list[bytes] = []
-        self._projected_count = self._projected_bytes = 0
-        """The number and size of the leading `documents` that are already projected. The others are projected later."""
-        self.byte_count = 0
-        """The size of `documents`. A pending projection can only reduce it, and none is pending in a full page."""
+    _query: FindQuery
+    _context: EvaluationContext
+    capacity: int
+    is_closed: bool = False
+    documents: list[bytes] = factory(list)
+    byte_count: int = 0
+    """The size of `documents`. A pending projection can only reduce it, and none is pending in a full page."""
+    _projected_count: int = 0
+    _projected_bytes: int = 0
+    """The number and size of the leading `documents` that are already projected. The others are projected later."""
 
     def iter_documents(self, rows: Rows) -> Iterator[bytes | None]:
         """Yield the projected documents without buffering the whole page, and None wherever the caller may pause."""
@@ -312,8 +309,17 @@ def ordered_rows(
         run = PlanExecution(plans, query, reader, context, counters)
         scan = columnar_scan_for(plans, query, reader, context, counters) if query.after is None else None
         assert query.sort is not None, plans.chosen
+        skipped = query.skip and query.effective_skip
         rows = sort_top_rows(
-            scan, run, query.sort, reader, context, limit=query.limit, skip=query.effective_skip, after=query.after
+            scan,
+            run,
+            query.sort,
+            reader,
+            context,
+            limit=query.limit,
+            skip=skipped,
+            after=query.after,
+            sink=None if skipped else sink,
         )
         return run, skip.skip_rows(rows) if skip is not None and skip.left else rows
     run = PlanExecution(plans, query, reader, context, counters, query.limit + (0 if skip is None else skip.left))

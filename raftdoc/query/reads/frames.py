@@ -12,6 +12,7 @@ A frame's JSON is its cache key. The ordinary parsers parse it, and report every
 
 from __future__ import annotations
 
+from functools import lru_cache
 from itertools import islice
 from typing import Final, TypeAlias, cast
 
@@ -27,8 +28,8 @@ from raftdoc.query.expressions.scope import SpecParseState, Value
 from raftdoc.query.filters.ast import And, VectorSearchMatch, find_vector_search_node
 from raftdoc.query.filters.filter import MATCH_ALL, Filter
 from raftdoc.query.filters.nearest import VectorSearch, parse_query_vector
-from raftdoc.query.filters.normal import is_ordinary_scalar, normalize_filter
-from raftdoc.query.filters.shapes import try_parse_by_shape
+from raftdoc.query.filters.normal import is_ordinary_scalar
+from raftdoc.query.filters.shapes import try_prepare_by_shape
 from raftdoc.query.plans.inline_cost import INLINE_STAGE_OPERATORS, can_run_inline, has_short_vector
 from raftdoc.query.prepared_cache import SHAPE_BYTES_MAX, CacheSlot, get_slot, is_small_when_parsed
 from raftdoc.query.reads.head import PipelineHead, split_pipeline_head
@@ -94,12 +95,29 @@ def is_small_frame(frame: object) -> bool:
     return find_frame_slot(frame) is not None
 
 
+@lru_cache(FRAME_STAGES_MAX)
+def match_pointer(position: int) -> str:
+    return f"{PIPELINE_POINTER}/{position}/$match"
+
+
 def prepare_pipeline(specs: Value, collation: Collation | None, collation_spec: Value) -> PreparedPipeline:
     """Parse a pipeline under a collation, which is given both parsed and as it is written.
 
     Raises:
         InvalidQuery: as `parse_pipeline` does.
     """
+    template, filters = find_pipeline_frame(specs, collation, collation_spec)
+    if template is None:
+        return PreparedPipeline(parse_pipeline(specs, PIPELINE_POINTER, collation=collation))
+    if specs and VECTOR_STAGE in specs[0]:
+        return _bind_vector_search(template, specs)
+    return bind_filters(template, filters)
+
+
+def find_pipeline_frame(
+    specs: Value, collation: Collation | None, collation_spec: Value
+) -> tuple[PreparedPipeline | None, dict[int, Filter]]:
+    """Return the parsed frame of a pipeline with its constants, or None if it has none, and its filters by position."""
     filters: dict[int, Filter] = {}
     constants: _Constants = []
     template = _UNUSABLE_FRAME
@@ -118,13 +136,14 @@ def prepare_pipeline(specs: Value, collation: Collation | None, collation_spec: 
             if (text := repr(constants)) != bound and template is not _UNUSABLE_FRAME:
                 template = _add_head(_bind_constants(template, constants, collation), [*filters])
                 slot.entry = text, template
-    if template is _UNUSABLE_FRAME:
-        return PreparedPipeline(parse_pipeline(specs, PIPELINE_POINTER, collation=collation))
-    if specs and VECTOR_STAGE in specs[0]:
-        return _bind_vector_search(template, specs)
+    return None if template is _UNUSABLE_FRAME else template, filters
+
+
+def bind_filters(template: PreparedPipeline, filters: dict[int, Filter]) -> PreparedPipeline:
+    """Return the pipeline of a frame, given the filters of one request. The frame must not have a vector search."""
     stages, is_brief, head = list(template.pipeline.stages), template.is_brief, template.head
     for position, filter in filters.items():
-        stages[position] = Match(filter, filter.spec, f"{PIPELINE_POINTER}/{position}/$match", filter.fields)
+        stages[position] = Match(filter, filter.spec, match_pointer(position), filter.fields)
         is_brief = is_brief and (filter.is_brief or can_run_inline(filter.spec, INLINE_STAGE_OPERATORS))
     head = head.with_first_filters([*filters.values()]) if head is not None and filters else head
     return PreparedPipeline(Pipeline(tuple(stages)), is_brief, head, template.joined)
@@ -138,8 +157,7 @@ def _remove_values(
         return stage
     ((name, operand),) = stage.items()
     if name == "$match" and len(filters) < MATCH_STAGES_MAX:
-        normal = normalize_filter(operand, is_stored=position == 0)
-        filter = try_parse_by_shape(normal, collation, f"{PIPELINE_POINTER}/{position}/$match")
+        filter = try_prepare_by_shape(operand, collation, match_pointer(position), is_stored=position == 0)
         if filter is not None and not (position and filter.uses_expressions):
             filters[position] = filter
             # Where a later filter can move depends only on its fields.

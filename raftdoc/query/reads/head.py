@@ -278,7 +278,8 @@ class PipelineHeadRun:
 
     def run_as_find(self) -> Iterator[bytes | None]:
         """Return the result of a pipeline that is only a find, as JSON, with pauses."""
-        page = PageBuilder(self._head.to_find_query(self._query), self._context)
+        query = self._head.to_find_query(self._query)
+        page = PageBuilder(query, self._context, query.limit)
         return page.iter_documents(self.rows(RowSkipper(self._head.skip), page))
 
     def choose_column_scan(self) -> ColumnarScan | None:
@@ -338,7 +339,10 @@ class PipelineHeadRun:
         run, sort = PlanExecution(self.plans, self._query, *reading), self._head.sort
         assert sort is not None, run.plan
         scan, limit = self.choose_column_scan(), self.wanted.row_count or INTEGER_MAX
-        return skip.skip_rows(sort_top_rows(scan, run, sort, self._reader, self._context, limit=limit))
+        rows = sort_top_rows(
+            scan, run, sort, self._reader, self._context, limit=limit, sink=None if skip.left else sink
+        )
+        return skip.skip_rows(rows) if skip.left else rows
 
     def _emit_count_row(self, constant: Document, names: list[str]) -> Rows:
         count = yield from self.count()

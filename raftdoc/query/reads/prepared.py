@@ -69,6 +69,8 @@ class PreparedRead(Record, Generic[ResultT]):
     query: Any
     """The parsed query of the request."""
     paging: Paging | None = None
+    may_read_time: bool = True
+    """False if the read is known to have no expression, and so no `$$NOW`."""
 
     @classmethod
     def from_request(
@@ -78,15 +80,19 @@ class PreparedRead(Record, Generic[ResultT]):
 
         With `paging`, the result of a find or a pipeline is retained, and read in pages.
         """
-        page, query = None, request.query
+        page, query, may_read_time = None, request.query, True
         if request.kind == "find":
             assert isinstance(query, FindQuery), query
             after = None if query.after is None else query.after.encode()
             page = new_tuple(PageOverride, (after, query.limit, query.bytes_max))
+            may_read_time = query.filter.uses_expressions or (
+                query.projection is not None and query.projection.may_raise
+            )
         elif isinstance(query, ViolationsQuery):
             page = PageOverride(None if query.after is None else query.after.encode(), query.limit, 0)
         value = new_tuple(ReadSpec, (request.kind, request.body, page, request.pending))
-        return cls(work(query) if paging is None else _PAGED_WORK[request.kind](query, paging), value, query, paging)
+        start = work(query) if paging is None else _PAGED_WORK[request.kind](query, paging)
+        return cls(start, value, query, paging, may_read_time)
 
     def with_filter(self, spec: JsonValue, filter: Filter) -> PreparedRead[Any]:
         """Return a copy of this find with a filter added. The find must have no filter and no collation.
@@ -98,7 +104,9 @@ class PreparedRead(Record, Generic[ResultT]):
         if type(filter) is ShapedFilter or requests.is_independent_of_frame(filter):
             query = query._replace(filter=filter, is_known_brief=query.is_known_brief and filter.is_brief)
             work = partial(execute_find, query) if paging is None else make_long_find_work(query, paging)
-            return PreparedRead(work, new_tuple(ReadSpec, (kind, body, page, pending)), query, paging)
+            return PreparedRead(
+                work, new_tuple(ReadSpec, (kind, body, page, pending)), query, paging, self.may_read_time
+            )
         whole = requests.parse_find(body, query.limit, query.bytes_max, is_last_page=query.is_last_page, filter=filter)
         return PreparedRead.from_request(whole, answers.make_find_work, paging)
 

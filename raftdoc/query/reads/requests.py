@@ -32,7 +32,7 @@ from raftdoc.query.plans.inline_cost import can_run_inline
 from raftdoc.query.plans.position_token import CursorPosition
 from raftdoc.query.projections.projection import METADATA_REMOVING_PROJECTION, Projection, parse_projection
 from raftdoc.query.reads.find import FindQuery
-from raftdoc.query.reads.frames import find_frame_slot, prepare_pipeline
+from raftdoc.query.reads.frames import PreparedPipeline, find_frame_slot, prepare_pipeline
 from raftdoc.query.reads.head import PipelineHead
 from raftdoc.query.reads.selection import Selection
 from raftdoc.query.sort import SORT_BY_DISTANCE, Sort, exact_id_first_sort, parse_sort
@@ -264,14 +264,16 @@ def parse_aggregate(body: Body) -> ReadRequest[AggregateQuery]:
         raise invalid_query_error("the member pipeline is missing", "/pipeline", TYPE_MISMATCH)
     has_options = len(body) > 1
     collation = parse_body_collation(body) if has_options else None
-    prepared = prepare_pipeline(body["pipeline"], collation, body.get("collation"))
-    filter, is_brief = prepared.pipeline.filter or MATCH_ALL, prepared.is_brief
-    selection = (
-        _parse_selection(body, filter, is_brief) if has_options else Selection(filter=filter, is_known_brief=is_brief)
-    )
-    time_ms = _parse_max_time_ms(body) if has_options else None
-    query = AggregateQuery(selection, prepared.pipeline, prepared.head, prepared.joined)
-    return ReadRequest(query, time_ms, None, "aggregate", body)
+    query = build_aggregate_query(prepare_pipeline(body["pipeline"], collation, body.get("collation")))
+    if has_options:
+        query.selection = _parse_selection(body, query.selection.filter, query.selection.is_known_brief)
+    return ReadRequest(query, _parse_max_time_ms(body) if has_options else None, None, "aggregate", body)
+
+
+def build_aggregate_query(prepared: PreparedPipeline) -> AggregateQuery:
+    """Return the query of a pipeline without options."""
+    selection = Selection(filter=prepared.pipeline.filter or MATCH_ALL, is_known_brief=prepared.is_brief)
+    return AggregateQuery(selection, prepared.pipeline, prepared.head, prepared.joined)
 
 
 def split_paging_fields(body: Body) -> tuple[Body, int | None, str | None]:

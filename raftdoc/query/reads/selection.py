@@ -11,6 +11,7 @@ from raftdoc.primitives.records import FrozenRecord, Record
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.filters.filter import Filter
 from raftdoc.query.filters.ranked import RankedSearch
+from raftdoc.query.filters.shapes import ShapedFilter
 from raftdoc.query.plans.costs import LARGE_RANGE_KEYS
 from raftdoc.query.plans.counters import QueryCounters
 from raftdoc.query.plans.execute import DocumentSink, Rows, RowSkipper, iter_plan_entries, run_plan
@@ -65,7 +66,6 @@ def choose_plans(
     query: Selection,
     reader: DocumentReader,
     wanted: PlanRequirements,
-    *,
     explains: bool = False,
     usable: Callable[[Any, DocumentReader, PlanRequirements, list[Plan]], list[Plan]] | None = None,
 ) -> PlanChoice:
@@ -78,17 +78,9 @@ def choose_plans(
         IndexRequired: the plan would read the whole collection, although the request does not allow that.
         InvalidQuery: the hint names no index that can answer the request.
     """
-    if wanted.filter.has_vector_search:
-        plan, nearest = plan_vector_search(wanted, reader)
-        return PlanChoice(plan, (), nearest)
-    if wanted.filter.text is not None:
-        if isinstance(asked := wanted.filter.text.search, RankedSearch):
-            plan, ranked = plan_ranked_search(asked, wanted, reader)
-            return PlanChoice(plan, (), ranked)
-        plan, search = plan_text_search(wanted, reader)
-        return PlanChoice(plan, (), search)
-    if (wanted.filter.spatial is not None or wanted.hint is not None) and (geo := plan_geo_read(wanted, reader)):
-        return PlanChoice(geo[0], (), geo[1])
+    may_search = type(wanted.filter) is not ShapedFilter or wanted.hint is not None
+    if may_search and (choice := _plan_search(wanted, reader)) is not None:
+        return choice
     if reader.insertion_order is not None and follows_insertion_order(wanted, reader.insertion_order):
         plan = choose_plans(query, reader, wanted._replace(sort=None, row_count=None, is_ordered=False)).chosen
         is_backward = wanted.sort is not None and wanted.sort.fields[0].is_descending
@@ -108,6 +100,22 @@ def choose_plans(
             mongo_code=NO_PLAN,
         )
     return PlanChoice(chosen, rejected)
+
+
+def _plan_search(wanted: PlanRequirements, reader: DocumentReader) -> PlanChoice | None:
+    """Return the plan of a query that reads a vector, text or geospatial index, or None for any other query."""
+    if wanted.filter.has_vector_search:
+        plan, nearest = plan_vector_search(wanted, reader)
+        return PlanChoice(plan, (), nearest)
+    if wanted.filter.text is not None:
+        if isinstance(asked := wanted.filter.text.search, RankedSearch):
+            plan, ranked = plan_ranked_search(asked, wanted, reader)
+            return PlanChoice(plan, (), ranked)
+        plan, search = plan_text_search(wanted, reader)
+        return PlanChoice(plan, (), search)
+    if (wanted.filter.spatial is not None or wanted.hint is not None) and (geo := plan_geo_read(wanted, reader)):
+        return PlanChoice(geo[0], (), geo[1])
+    return None
 
 
 def columnar_scan_for(

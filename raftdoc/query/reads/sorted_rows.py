@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Iterator
 from itertools import chain, takewhile
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from typing import Final
 
+from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES
 from raftdoc.document.members import DECODED_TOGETHER_MIN, decode_fields
 from raftdoc.limits import KIB, LIST_LIMIT_MAX, SCAN_SLICE_BYTES, SORT_BYTES_MAX
 from raftdoc.query.context import EvaluationContext
 from raftdoc.query.external_sort import ExternalSorter
-from raftdoc.query.plans.execute import ROWS_PER_PAUSE, Document, MatchedRow, Rows, new_tuple
+from raftdoc.query.plans.execute import ROWS_PER_PAUSE, Document, DocumentSink, MatchedRow, Rows, new_tuple
 from raftdoc.query.plans.position_token import CursorPosition
 from raftdoc.query.reader import DocumentReader
 from raftdoc.query.reads.columnar import ColumnarScan
@@ -21,11 +22,14 @@ from raftdoc.query.values.extent import encode_result
 
 RETAINED_BODY_BYTES_MAX: Final = 16 * KIB
 """In a long sort, a larger document is fetched again instead of being kept. That costs no more than spilling it."""
-FEW_ROWS_MAX: Final = ROWS_PER_PAUSE
-"""This many rows are sorted in one step."""
 BATCH_ROWS: Final = 64
 BATCH_BYTES: Final = 32 * KIB
 """The size of a batch of rows whose sort keys are computed together."""
+FEW_ROWS_MAX: Final = BATCH_ROWS
+"""Up to this many rows are sorted without a sorter, which would cost more to set up."""
+_ID_KEY_OF: Final = attrgetter("position.id_key")
+_BODY_OF: Final = attrgetter("body")
+_ROW_OF: Final = itemgetter(2)
 
 
 def sort_top_rows(
@@ -38,16 +42,20 @@ def sort_top_rows(
     limit: int,
     skip: int = 0,
     after: CursorPosition | None = None,
+    sink: DocumentSink | None = None,
 ) -> Rows:
-    """Yield the first rows of a run in sort order, after a position. A columnar scan narrows down the candidates."""
+    """Yield the first rows of a run in sort order, after a position. A columnar scan narrows down the candidates.
+
+    The first documents may be added to `sink` instead of being yielded.
+    """
     # One more row than the page holds shows whether there is another page.
     row_count = skip + limit + 1
     chosen = None if scan is None else (yield from scan.find_top_candidates(sort, row_count))
     rows, presorted = (run.rows(None), run.plan.presorted) if chosen is None else (chosen, None)
     if after is None and presorted is None:
         batch, is_full = yield from _take_batch(rows)
-        if not is_full and len(batch) <= FEW_ROWS_MAX:
-            yield from sort_few_rows(batch, sort)
+        if not is_full and len(batch) <= FEW_ROWS_MAX and (keys := _try_compute_keys(batch, sort)) is not None:
+            yield from _sort_few_rows(batch, keys, sink)
             return
         rows = chain(batch, rows)
     last_key = b"" if after is None else after.first + after.id_key
@@ -74,15 +82,26 @@ def sort_top_rows(
     yield from _iter_sorted_rows(sorter, reader)
 
 
-def sort_few_rows(rows: list[MatchedRow], sort: Sort) -> list[MatchedRow]:
-    """Sort rows without a sorter, which would cost more to set up. Their positions sort like their keys."""
-    placed = [
-        MatchedRow(
-            CursorPosition("s", 0, sort.key(document := row.decode_document()), row.position.id_key), row.body, document
-        )
-        for row in rows
-    ]
-    return sorted(placed, key=itemgetter(0))
+def _try_compute_keys(rows: list[MatchedRow], sort: Sort) -> list[bytes] | None:
+    """Return the sort key of each row of a batch, or None if that may take too long for one step."""
+    keys = None
+    if len(rows) >= DECODED_TOGETHER_MIN:
+        keys = sort.scalar_keys(_decode_batch(rows, {field.path[0] for field in sort.fields}))
+    if keys is None and len(rows) <= ROWS_PER_PAUSE:
+        return [*map(sort.key, map(MatchedRow.decode_document, rows))]
+    return keys
+
+
+def _sort_few_rows(rows: list[MatchedRow], keys: list[bytes], sink: DocumentSink | None) -> Rows:
+    """Yield the rows in the order of their sort keys, except for the first ones that `sink` takes."""
+    # The id keys differ, so the rows themselves are never compared.
+    keyed = sorted(zip(keys, map(_ID_KEY_OF, rows), rows, strict=True))
+    if sink is not None and sink.capacity > 0 and keyed:
+        bodies = [*map(_BODY_OF, map(_ROW_OF, keyed[: sink.capacity]))]
+        if all(bodies) and max(map(len, bodies)) <= WIDE_DOCUMENT_BYTES and sink.try_add_batch(bodies):
+            keyed = [] if sink.is_closed else keyed[len(bodies) :]
+    for key, id_key, (_, body, document) in keyed:
+        yield new_tuple(MatchedRow, (new_tuple(CursorPosition, ("s", 0, key, id_key)), body, document))
 
 
 def _iter_keyed_batches(rows: Rows, sort: Sort) -> Iterator[Iterable[tuple[bytes, MatchedRow]] | None]:

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from raftdoc.database.statements.plan import UpdateSpec
 from raftdoc.document import bulky_fields, member_search
 from raftdoc.query.filters import shapes
-from raftdoc.query.plans import index_order
+from raftdoc.query.plans import execute, index_order
 from raftdoc.query.plans.cache import QueryShape
 from raftdoc.query.reads import frames, sorted_rows
 from raftdoc.query.reads.prepared import prepare_read
@@ -34,9 +34,11 @@ def only(optimizations: frozenset[str]) -> Iterator[None]:
         if "caches" not in optimizations:
             patch.setattr(QueryShape, "describe", lambda *_: None)
             patch.setattr(shapes, "SHAPE_BYTES_MAX", 0)
+            patch.setattr(shapes, "try_bind_spelling", lambda *_: None)
             patch.setattr(frames, "SHAPE_BYTES_MAX", 0)
         if "few entries" not in optimizations:
             patch.setattr(index_order, "_try_sort_few_entries", lambda *_: None)
+            patch.setattr(execute, "try_read_only_id_keys", lambda *_: None)
             patch.setattr(sorted_rows, "FEW_ROWS_MAX", -1)
         if "partial decoding" not in optimizations:
             patch.setattr(bulky_fields, "SINGLE_DECODE_BYTES_MAX", 0)
