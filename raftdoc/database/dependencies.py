@@ -126,8 +126,10 @@ class NodeSettings:
     erase_interval_ms: int = ERASE_INTERVAL_MS
     """See `Eraser`."""
     idempotency_retention_ms: int = IDEMPOTENCY_RETENTION_MS
-    """How long idempotency records are kept. The entry that maps a deleted document's id to its shard is kept at least
-    as long, so that a retry can still find its record.
+    """How long idempotency records are kept.
+
+    With a shard key, a retried write finds the shard that has its record through the entry that maps the document's id
+    to a shard. So after a document is deleted, that entry is kept for at least this long too.
     """
     snapshot_bytes_per_s: int = SNAPSHOT_BYTES_PER_S
     replica_count: int = REPLICAS

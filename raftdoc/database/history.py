@@ -146,7 +146,7 @@ class DatabaseHistory:
             end = last_operation_time_at(layout.ended_ms)
             retired = [(None, 0)] if layout.is_forgotten else await ask(layout.parts, None)
             starts += [end if start is None else min(start, end) for start, _ in retired]
-        # Never read before the database's creation, because another database may have had its name then.
+        # Reject a time before this database was created, because its name may have belonged to another database then.
         if time < (start := max(*starts, first_operation_time_at(record.created_ms))):
             earliest = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=operation_time_to_ms(start))
             text = earliest.isoformat(timespec="milliseconds").replace("+00:00", "Z")
@@ -200,9 +200,9 @@ class DatabaseHistory:
         return await self._retries.run(self._find_feed_end, request, database, time_ms)
 
     async def _find_feed_end(self, request: Request, database: str, time_ms: int) -> tuple[tuple[GroupId, Index], ...]:
-        # Safety: the feed must not end after this snapshot, in which all cross-shard commits are finished. A shard may
-        # log a commit well after its commit time, and records that delay only when the commit finishes. So for later
-        # commits, the shard cannot yet tell where the feed must end.
+        # Safety: take a snapshot, in which all cross-shard commits are finished, and never let the feed end after it.
+        # To find the feed's end, a shard must know how long after its commit time each transaction was logged. The
+        # shard records that delay only when the commit finishes, so it may not know it for commits after the snapshot.
         now = dict((await self._snapshots.take(request, database)).indexes)
         record = await self._get_record(request, database)
         groups, limits = (record.group, *record.parts), [*now.values()]
@@ -257,8 +257,10 @@ class DatabaseHistory:
     ) -> tuple[int | None, int]:
         """Return the earliest time at which this group can be read (None without history), and its layout number.
 
-        The layout number increases each time the database is resharded. First wait until the group's log has reached
-        `time`, which is None for an old shard that resharding has replaced.
+        The layout number increases each time the database is resharded.
+
+        If `time` is given, first wait until the group's log has reached that time. The caller passes None for an old
+        shard that resharding has replaced.
         """
         assert request.shard is not None, database
         replica = await self._router.read_barrier(request.shard, request.deadline_ns)

@@ -327,7 +327,8 @@ class DocumentStore:
         self, request: Request, database: str, collection: str, spec: UpdateSpec
     ) -> Awaitable[FilterUpdateResult]:
         if spec.named is not None and self.level < Feature.COLLATED_CHANGES:
-            # Disable the collation for an update by id, because a node of 0.6.0 would apply it to the id too.
+            # Disable the collation for an update by id. A node of release 0.6.0 would also use the collation to compare
+            # the id, which must match exactly.
             spec = spec._replace(collation=specification_of(None))
         is_restricted_upsert = spec.upsert and request.caller is not None and request.caller.rights.has_filters
         change = self._upsert_with_row_filter if is_restricted_upsert else self.components.split_aware_updates.change
@@ -584,7 +585,8 @@ class DocumentStore:
                 machine = database_machine(replica)
                 if machine.applied_index >= index and (known := machine.keeps_insertion_order(name)) is not None:
                     return known
-        # Use a new read barrier, because the read may have run on a replica that is ahead of the local one.
+        # Fetch the collection's options behind a new read barrier. The caller's read may have been served by a replica
+        # that is ahead of the local one, so the local replica's options could be outdated.
         step = self.build_internal_request(request)
         with suppress(NotFound):
             return all(
@@ -745,21 +747,25 @@ async def check_document_writable(
 ) -> None:
     """Check that the caller may write the document `id`, in the cases that the state machine cannot check.
 
-    The state machine never sees an update in a transaction that changes nothing. For an upsert whose id is taken, it
-    reports a duplicate if a transaction has buffered the new document as an insert, or if the other document is in
-    another shard. Either error reveals that the id is taken.
+    The first case is an update in a transaction that leaves the document unchanged. The state machine never sees such
+    an update.
+
+    The second case is an upsert whose id is taken. The state machine reports a duplicate key instead of checking the
+    rights if a transaction has buffered the new document as an insert, or if the existing document is in another shard.
+    AccessDenied reveals that the id is taken, but so would the duplicate key error.
 
     Raises:
         AccessDenied: the document exists, and the caller's write filter excludes it.
     """
     writable = grant_filter_of(request, Verb.WRITE, database, collection)
-    # The filter for the chunks of files matches nothing until `ChunkAccess` has listed the caller's files.
+    # Skip the check if the caller has no write filter, or if the filter is on GridFS chunks and depends on their files.
+    # Such a filter matches nothing until `ChunkAccess` has listed the caller's files.
     if writable is None or follows_files(request, Verb.WRITE, database, collection):
         return
     stored = await get_document_or_none(store, store.build_internal_request(request), database, collection, id)
     if stored is None:
         return
-    # A document that exhausts the filter's budget does not match.
+    # If evaluating the filter exceeds its work budget, treat the document as not matching, and deny the write.
     with suppress(InvalidRequest):
         matches = parse_grant_filter(encode_json(writable)).matches_json
         if await store.aside_if_large(0, matches, stored.body, is_brief=False):

@@ -157,8 +157,11 @@ class TransactionSnapshots:
         with suppress(Compacted, NotFound, Resharded):
             for group, index in served.items():
                 replica = self._directory.group_replica(group)
-                # Fast path: the read was served exactly at the snapshot's index. Safety: in a sharded database, the
-                # shard must also have had no prepared transaction, because a read sees the writes of a committed one.
+                # Fast path: the read was served exactly at the snapshot's index.
+                #
+                # Safety: in a sharded database, this is enough only if the shard had no prepared transaction at that
+                # index. A read sees the writes of a prepared transaction as soon as the transaction is committed, even
+                # before the shard's log index advances.
                 if oldest.get(group, index) == index == at[group] and (len(at) == 1 or _is_settled_at(replica, index)):
                     continue
                 if replica is None or max(index, at[group]) > replica.machine.applied_index:
@@ -178,9 +181,10 @@ class TransactionSnapshots:
         """
         collection, _, (kind, subject, argument, *rest) = read
         if kind == CheckKind.SINCE:
-            # First check in the undo log whether the collection is unchanged. The check below fails for a filter that
-            # is too large to evaluate inline. The snapshot would then be advanced needlessly, which adds log entries,
-            # and those would make the next read advance it again.
+            # First use the undo log to check whether the whole collection is unchanged. The general check below fails
+            # for a filter that is too large to evaluate inline. Such a failure would needlessly move the snapshot to
+            # the present. Moving the snapshot adds log entries, and those entries would make the next read move it
+            # again.
             if _is_surely_unchanged(database_machine(replica), collection, since):
                 return True
             read = read._replace(check=(kind, subject, ((replica.group, since),), *rest))
@@ -217,7 +221,8 @@ class TransactionSnapshots:
         # Safety: the checks run after the snapshot is taken, so they must also vouch for the time in between.
         if not all(map(_holds_throughout, checks)):
             return ()
-        # A local replica often shows that a query is outdated, which saves a snapshot and a commit in every shard.
+        # First run the checks on the local replicas. They often show that a query's result is outdated, and then we
+        # avoid the cost of taking a snapshot and of validating the checks by a commit in every shard.
         for shard in filter(None, self._standstill.list_local_shards(database)):
             if _validate_inline(request, database, shard, _select_validatable(shard, checks)) is False:
                 return ()
@@ -258,8 +263,8 @@ def _validate_inline(
         return True
     command = _encode_checks([restrict_check_to_rights(request, database, each) for each in checks])
     with closing((machine := database_machine(replica)).open_draft()) as draft:
-        # Safety: also check against the prepared transactions. Queries see the writes of a committed one before the
-        # change log has them.
+        # Safety: also check for conflicts with the shard's prepared transactions. If such a transaction is already
+        # committed, queries see its writes before the change log has them.
         draft.respect_locks(machine.prepared)
         return draft.validate_inline(command)
 

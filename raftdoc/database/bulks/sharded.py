@@ -134,13 +134,15 @@ class ShardedBulks:
         distribution = self._placements.distribution(database, collection)
         pieces, routes = await self._divide(request, bulk, ids, distribution.shard_key)
         if mode != BulkMode.UNORDERED and len(pieces) > 1:
-            # Check this in every attempt: a recreated collection may spread the same ids over several groups.
+            # An ordered or atomic bulk that spans several groups needs transactions. Check for that in every attempt:
+            # if the collection was dropped and recreated, ids that were in one group may now be spread over several.
             raise _NeedsTransactions
         whole = MultiCommandRequest(len(pieces), len(ids), is_ordered=False) if len(pieces) > 1 else None
         registering = request
         if len(ids) > 1 and mode != BulkMode.ATOMIC and not distribution.is_whole:
-            # Safety: register the idempotency key even if it is fresh. The bulk may need several commands, and only the
-            # state machine can determine that.
+            # Safety: make the primary shard record the idempotency key, even if the key is known to be new, which
+            # normally skips that step. A bulk that takes several commands needs the record, and only the state machine
+            # can determine whether this bulk will take several.
             registering = request._replace(is_key_fresh=False)
         record = await self._primary.register_key_for_shares(registering, database, collection, whole, distribution)
         share = request._replace(idempotency=record.key_for_shares if record else request.idempotency, routes=routes)
@@ -158,9 +160,9 @@ class ShardedBulks:
     async def _write_share(
         self, request: Request, subrequest: Request, share: Bulk[Any, R], ids: Sequence[DocumentId]
     ) -> BulkResult[R]:
-        """Write one group's share of a bulk, and create the collection if the group lacks it.
+        """Write one group's part of a bulk (`share`), and create the collection if the group lacks it.
 
-        `ids` are the document ids of the whole bulk, not only of this share.
+        `ids` are the document ids of the whole bulk, not only of this part.
         """
         subrequest = subrequest.with_shard_span()
         with subrequest.span or NO_SPAN:
@@ -179,7 +181,11 @@ class ShardedBulks:
                     await redirects.follow(moved)
 
     async def _write_after_alignment(self, request: Request, share: Bulk[Any, R]) -> BulkResult[R]:
-        """Write a share. If its shard lacks a collection of the primary shard, propagate the collections and retry."""
+        """Write one shard's part of a bulk.
+
+        If the shard has not yet received a collection that exists in the primary shard, propagate the collections to
+        the shards, and retry.
+        """
         try:
             return await self._group.write(request, share)
         except Moved as moved:

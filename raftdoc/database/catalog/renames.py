@@ -70,8 +70,9 @@ class DatabaseRenamer:
         if is_served:
             with mark_errors_applied():
                 record = await self._wait_until_name_retired(name, to, deadline_ns)
-                # Safety: writes were still accepted under the old name after the change log was first marked, so mark
-                # it again. First compare the group: on a late retry, another database may have the new name.
+                # Safety: mark the change log again, so that the writes that were accepted under the old name since the
+                # first mark are hidden too. Do so only if `record` is the database that this request has renamed
+                # (`outcome.data` is its group). On a late retry, another database may have the new name.
                 if record.group == outcome.data:
                     await self._hide_earlier_changes(request, record, name, outcome.time_ms)
         await self._status.wait_for_propagation(outcome.entry_index, deadline_ns)

@@ -325,9 +325,11 @@ class FeedService:
             if not await self._wait_for_position(replica, reached, until_ns, deadline_ns):
                 return EventBatch((), reached)
             if scope.subject.is_held:
-                # This feed reads the migration changes that are retained for an undo. It has a fixed end, so it never
-                # waits. The returned position omits the time of the last change, because the ordinary log may not have
-                # that change, and so could not verify the time when the reader resumes.
+                # This feed reads the changes of migrations, which are retained for `migrate --undo`. The feed has a
+                # fixed end, so it never waits for new changes.
+                #
+                # Leave the time of the last change out of the returned position. When the reader resumes, that time
+                # would be verified against the ordinary change log, which may not have the change.
                 batch = await self._read_from_log(replica, scope, reached, deadline_ns)
                 return EventBatch(batch.events, FeedPosition(batch.reached.position))
             await self._ensure_change_log(replica, scope, deadline_ns)

@@ -142,9 +142,12 @@ def merge_batches(
         return None if shards[number].has_passed(Index(index)) else shards[number]
 
     def has_caught_up(shard: _GroupMergeState, index: Index) -> bool:
-        # A drop on the primary shard, at `index`, waits until every shard has reported its earlier changes. If `shard`
-        # is itself waiting for `other`, check `other` instead. If `other` has caught up, then `shard` began to wait
-        # after the drop, and making the drop wait for `shard` would deadlock.
+        # Return whether the primary shard's event at `index`, such as a drop, can be reported as far as `shard` is
+        # concerned. Normally `shard` must first have reported all its earlier changes.
+        #
+        # If `shard` is itself waiting for the changes of another shard, check that other shard instead. If the other
+        # shard has caught up, then `shard` began to wait after the drop, and making the drop wait for `shard` would
+        # deadlock.
         other = find_awaited(shard)
         return shard.has_caught_up_to(index) if other is None else has_caught_up(other, index)
 

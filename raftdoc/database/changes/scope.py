@@ -209,9 +209,10 @@ class FeedScope:
         return operation if operation == "delete" else "leave"
 
     def _reports_move(self, tag: MoveTag) -> bool:
-        """Return whether this shard reports the move of a document between shards, which both shards log.
+        """Return whether this shard's feed should report that a document has moved between shards.
 
-        Normally the destination shard reports it. If the feed reads only one shard, that shard does.
+        Both the old and the new shard log the move, but only one may report it. Normally that is the new shard. If the
+        feed reads only one of the shards, the shard that it reads reports the move.
         """
         if tag.role == MoveRole.REMOVED or not (count := self.subject.shard_count):
             return tag.role != MoveRole.REMOVED

@@ -70,7 +70,10 @@ class ChangeLogSettings:
         return (await self._write_to_groups(request, database, (record.group, *record.parts), command))[0]
 
     async def end_name(self, request: Request, record: DatabaseRecord, name: str, renamed_ms: int) -> None:
-        """For a rename, record that the retained changes were written under the old `name`: see `former_names`."""
+        """For a database rename, record in each group that the changes so far were made under the old `name`.
+
+        See `former_names`.
+        """
         info = await self.get_info(request.subrequest(), record.name)
         if info is None or info.is_on or info.hold:
             groups = record.group, *record.parts, *_list_retired_shards(record)

@@ -128,8 +128,9 @@ class DocumentHistory:
             raise build_no_history_error(database)
         query, shards = query._replace(collection_id=primary.collection_id), [*record.parts]
         for layout in record.resharding.layouts:
-            # Each layout is a set of old shards that resharding has replaced. Skip those replaced before history was
-            # last turned on, because the changes between their versions and the newer ones are missing.
+            # Each layout is a set of old shards that resharding has replaced. Skip a layout that was replaced before
+            # history was last turned on: the document's history would have a gap between the versions in those shards
+            # and the newer versions.
             if not layout.is_forgotten and entry_end_position(layout.ends[0]) > primary.first_history:
                 shards += layout.parts
         pages = dict(zip([record.group, *shards], [primary, *await fan_out(map(read, shards))], strict=True))
@@ -198,8 +199,8 @@ def describe_write(
 ) -> dict[str, Any]:
     """Return the `id`, `time_ms` and `atomic` fields that describe the write which made a change.
 
-    `first_hash` identifies the shard by the start of its hash range. It is None for the primary shard and for an
-    unsharded database.
+    `first_hash` identifies the shard that logged the change: it is the start of that shard's hash range. It is None for
+    the primary shard and for an unsharded database.
     """
     transaction, commit_time = decode_transaction_tag(over_groups)
     if author.is_per_document:
@@ -215,15 +216,16 @@ def describe_write(
 
 
 def _describe_change(change: LoggedChange, operation: str, first_hash: int | None) -> bytes:
-    # Safety: `enter` means that the old document was hidden from the reader by its row filter, and `leave` that the new
-    # document is. Omit the hidden one.
+    # Safety: omit a version that the reader's row filter hides. The operation `enter` means that the filter hides the
+    # old version, and `leave` means that it hides the new version.
     old = None if operation == "enter" else change.old
     new = None if operation == "leave" else change.document
     author = Author(*change.author or ())
     write = describe_write(
         first_hash, change.position, change.time_ms, author, change.atomic_command, change.over_groups
     )
-    # Use the commit time, from which past reads see the change. A shard logs its part of a transaction later.
+    # Report the write's commit time, not the time at which this shard logged the change, which is later for a
+    # cross-shard transaction. A read of a past state sees the change from the commit time on.
     fields = {"op": operation, "time_ms": write["time_ms"], "user": author.user, "label": author.label}
     fields |= {"expired": author.is_expiry, "write": write}
     if old is not None and new is not None:

@@ -38,7 +38,10 @@ thousand times.
 PRECOMPUTED_BYTES_MAX: Final = 1 * KIB
 """An update of one document up to this size buffers the new document, so no replica parses the update."""
 PRECOMPUTED_WRITES_MAX: Final = 1000
-"""A transaction with this many writes buffers each update instead of its resulting document, for a small commit."""
+"""Once a transaction has this many writes, it buffers the update itself even for a small document.
+
+Buffering the updated documents instead would make the commit large.
+"""
 
 
 class BufferedStatement(FrozenRecord, frozen=True):

@@ -134,7 +134,10 @@ class StatementBuffer:
         return first
 
     async def _drop_denied_statements(self, specs: Sequence[UpdateSpec], computed: list[BufferedStatement]) -> None:
-        """Truncate `computed` at the first no-op statement that names a document which the caller may not write.
+        """Cut off `computed` at the first statement that is denied although it writes nothing.
+
+        Such a statement selects a document by id and leaves it unchanged, but the caller has no right to write that
+        document.
 
         Raises:
             AccessDenied: the first statement is such a statement.
@@ -216,7 +219,11 @@ class StatementBuffer:
         return found
 
     def _create_read_request(self) -> Request:
-        """Return the request for one read. Without a snapshot, a subrequest records each read's own log indexes."""
+        """Return the request to use for one read.
+
+        If the transaction has no snapshot, each read gets its own subrequest, which records the log indexes at which
+        that read was served.
+        """
         return self._request if self._transaction.snapshot else self._request.subrequest()
 
     async def _begin_statement(self) -> None:

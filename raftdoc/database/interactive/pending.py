@@ -110,9 +110,10 @@ class TransactionReader:
     def find_key(self, collection: str, filter: Filter, *, takes_any: bool) -> DocumentId | None:
         """Return the id of the document that a filter selects by `_id` or by a unique index. Otherwise return None.
 
-        The caller can then read by id, which is cheaper than a query and needs no change log. A unique index is used
-        only if any one match will do (`takes_any`), because the index may be dropped, and more documents may then
-        match.
+        The caller can then read by id, which is cheaper than a query and needs no change log.
+
+        A unique index is used only if the caller needs just one match, no matter which (`takes_any`). The index may be
+        dropped, and the filter may then match more documents than the one returned here.
         """
         if not _is_decided_by_document(filter):
             return None

@@ -34,7 +34,8 @@ async def check_pending_values(store: DocumentStore, request: Request, database:
     If any write is rejected, raise the error of the earliest one.
     """
     if request.snapshot is not None or (request.at and store.level < Feature.KEY_HOLDERS_AT):
-        # The read is of an earlier state, but the unique indexes could only be checked as they are now. Skip the check.
+        # Skip the check: this read sees an earlier state of the database, but the unique indexes could be searched only
+        # in their current state.
         return
     indexes = {
         name: unique

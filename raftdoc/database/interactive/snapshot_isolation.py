@@ -36,7 +36,10 @@ class TransactionSnapshot:
         self._name = name
         self._is_closed = False
         self.at: Snapshot | PinnedSnapshot = ()
-        """Identifies the state that the snapshot reads. It stays empty only if the caller may not see the database."""
+        """Identifies the snapshot's state, as a value for `Request.at`.
+
+        After `take`, it is empty only if the caller may not see the database.
+        """
         record = database.record_of(name)
         self.is_sharded = record is not None and bool(record.parts)
 
@@ -63,7 +66,8 @@ class TransactionSnapshot:
         """
         if not isinstance(at := self.at, PinnedSnapshot):
             return None
-        # Guessing the shard is safe: an id is unique, so a document found in any shard is the right one.
+        # `find_shard` only guesses the document's shard. That is safe because ids are unique across shards: if the
+        # guessed shard has a document with this id, it is the right document.
         shard = self._database.find_shard(self._name, collection, key, filter) if self.is_sharded else None
         if shard is None and self.is_sharded:
             shard = self._database.route_to_local_shard(request, self._name, collection, id).shard

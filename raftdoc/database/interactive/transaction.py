@@ -42,7 +42,8 @@ UNIQUE_VALUE_OVERHEAD_BYTES: Final = 100
 STATEMENT_TIMES_MAX: Final = 64
 """The maximum number of `$$NOW` values that a transaction retains from its statements.
 
-If a document fails validation at the time of the commit, it is validated again with each of these times as `$$NOW`.
+The commit validates documents with its own, later time as `$$NOW`. If a document fails that validation, it is validated
+again with each of the retained values.
 """
 
 
@@ -67,9 +68,9 @@ class LostRuns:
     ended_ns: int = 0
     turn_ns: int = LEASE_NS
     granted_ns: int = 0
-    """When the current run was granted the `documents` that it queued for.
+    """When the current run obtained the locks on `documents`, for which it had queued.
 
-    0 if it was not granted them, or if no earlier run has failed because of an outdated read.
+    0 if the run did not obtain the locks, or if no earlier run has failed because of an outdated read.
     """
     documents: Sequence[DocumentKey] = ()
     """The documents for which the next run has to queue."""
@@ -107,7 +108,10 @@ class InteractiveTransaction:
     snapshot: TransactionSnapshot | None = None
     """The snapshot that all reads use. None for a serializable transaction, which reads the current state."""
     is_snapshot_unused: bool = False
-    """Whether the snapshot may still be replaced: the running command took it, and has not begun a write statement."""
+    """Whether the snapshot may still be replaced by a newer one, because the client has seen no data from it.
+
+    This is true only during the command that took the snapshot, until that command begins a write statement.
+    """
     has_lost_snapshot: bool = False
     """Whether a run has failed because of its snapshot. A rerun then takes one that any replica can serve."""
     read_phase: ReadPhase | None = field(default_factory=ReadPhase)
@@ -225,7 +229,8 @@ class InteractiveTransaction:
     def record_time(self, now_ms: int) -> None:
         """Remember a statement's `$$NOW`, which the statement may have written into a document.
 
-        The commit happens later, so a validator or grant that compares the field with `$$NOW` needs the earlier time.
+        The commit runs later, with a different `$$NOW`. A validator or a grant that compares the written field with
+        `$$NOW` therefore needs the statement's time.
         """
         if now_ms not in self.times_ms:
             self.times_ms = [*self.times_ms[1 - STATEMENT_TIMES_MAX :], now_ms]
@@ -272,8 +277,9 @@ class InteractiveTransaction:
     def check_same_rights(self, command: RequestOwner) -> None:
         """Raise a write conflict if the caller no longer has all the rights that it had when the transaction began.
 
-        A grant can depend on a lookup, which is a query for values such as the user's teams. The command is given the
-        lookup results from the start of the transaction, so that all statements and the commit see the same documents.
+        A grant can depend on a lookup, which is a query for values such as the user's teams. This method also replaces
+        the lookup results in `command.request` with the results from the start of the transaction, so that the grants
+        cover the same documents in all statements and in the commit.
         """
         caller = command.request.caller
         if caller is None or caller is self.caller:

@@ -47,9 +47,15 @@ from raftdoc.statemachine.indexes.maintenance import find_changed_fields
 UNTRIED_WRITES_MAX: Final = 64
 """More writes than this always get a trial, which can leave the event loop while it looks up their keys."""
 UNTRIED_BYTES_MAX: Final = 8 * LARGE_DOCUMENT_BYTES
-"""Writes above this total size always get a trial run. An inline check would block the event loop for over 1 ms."""
+"""Writes whose documents exceed this total size are always checked by a trial run on a private copy of the state.
+
+Checking them inline, without a trial run, would block the event loop for over 1 ms.
+"""
 UNHELD_MAX: Final = 500
-"""From a command's second statement on, written documents are locked in batches of this many."""
+"""From a command's second statement on, written ids and unique values are locked once this many have accumulated.
+
+The command's first statement takes its locks immediately.
+"""
 _TAKEN_OF: Final = attrgetter("taken")
 
 
@@ -87,7 +93,7 @@ class WriteChecks:
         self._name, self._collection = transaction.database, written.collection
         self._is_sharded = transaction.record is not None and bool(transaction.record.parts)
         self._replica: Replica | None = None
-        """The local replica whose indexes `_find_plain_changes` has used."""
+        """The local replica from which `_find_plain_changes` has read the index definitions."""
         self.writes = writes
         self.moves = [EMPTY_UNIQUE_DELTA] * len(writes)
         """For each write, the values that it adds to unique indexes and removes from them."""
@@ -140,9 +146,10 @@ class WriteChecks:
             if write.before is None and write.key not in self._written.documents:
                 new.setdefault(self._find_shard(write) if self._is_sharded else None, []).append(write.item.id)
         if new and are_free and self._is_sharded and self._database.shard_key_of(self._name, self._collection):
-            # `are_free` means that none of these ids is bound to a shard. A deleted document's binding outlives any
-            # snapshot, so the snapshot has none of these ids either. Still query the shards that have not been read
-            # yet, because that adds them to the snapshot now.
+            # `are_free` means that no shard is recorded as the location of any of these ids. Such a record (a binding)
+            # remains after its document is deleted, for longer than any snapshot lives. So none of the ids exists in
+            # the snapshot, and the shards that the transaction has already read need no check. The other shards are
+            # still queried, because the query adds them to the snapshot now.
             new = {shard: ids for shard, ids in new.items() if shard not in dict(snapshot.at)}
         for shard, ids in new.items():
             with translate_snapshot_errors():
@@ -150,10 +157,13 @@ class WriteChecks:
                     raise self._taken_key_error()
 
     def _find_plain_changes(self) -> list[tuple[int, DecodedVersions, Set[str]]] | None:
-        """Return the writes that change indexed fields, or None if a write could fail other than by a duplicate key.
+        """Return the writes that change indexed fields, provided that a duplicate key is the only possible error.
 
-        A write can fail in no other way if its document is small, no schema or grant applies, and its new index keys
-        are all scalars. Each item has a write's position, its decoded versions, and the indexed fields that it changes.
+        That is the case if every document is small, no schema or grant applies, and all new index keys are scalars.
+        Otherwise return None.
+
+        Each item of the result has the write's position, the decoded document before and after the write, and the
+        indexed fields that the write changes.
         """
         writes, caller, written = self.writes, self._request.caller, self._written
         if len(writes) > UNTRIED_WRITES_MAX or (caller and caller.rights.has_filters):
@@ -198,7 +208,11 @@ class WriteChecks:
         return self._database.find_shard(self._name, self._collection, write.key, write.before or write.after)
 
     def _find_shard_for_indexes(self) -> GroupId | None:
-        """Return the shard to query for the indexes: the first write's shard, or a local one to save an RPC."""
+        """Return the shard from which to fetch the collection's index definitions.
+
+        This is the shard of the first write. Under snapshot isolation, a shard that this node leads is preferred, which
+        saves an RPC.
+        """
         shard, checks = self._find_shard(self.writes[0]), self._database.precommit_checks
         # Without a snapshot, the statement also has to learn how far the shard is, to check the earlier reads.
         led = self._transaction.snapshot and shard and checks.find_led_shard(self._name, self._collection, shard)

@@ -84,8 +84,9 @@ def record_unheld(
             continue
         others += [each if split_unique_value(each)[0] in spanning else pin_to_shard(shard, each) for each in values]
         if is_first and write.before is None:
-            # Lock the new id a second time, under a key that includes its shard. After a conflict, the rerun queues for
-            # the same keys, and cannot derive the shard from an id that has no document.
+            # Lock the new id a second time, under a key that also encodes its shard. After a conflict, the
+            # transaction's next run queues for the same lock keys, and must know which shard has each lock. The plain
+            # id would not tell it, because no stored document has that id.
             others.append(pin_to_shard(shard, write.key))
     for key in others:
         unheld.setdefault(find_home(record, key), []).append((collection, key))

@@ -87,8 +87,9 @@ class SplitCopier:
 
     async def begin(self) -> None:
         """Make the old groups log their changes, and the new shards accept copies."""
-        # Safety: if the copy has already begun, this split must not start to distribute collections by their shard
-        # keys. A split that began before an offline upgrade to cluster version 6 may have copied documents by id hash.
+        # Safety: if a new shard is already being filled, the copy has begun, and it is too late for this split to start
+        # distributing collections by their shard keys. A split that began before an offline upgrade to cluster version
+        # 6 may already have copied their documents by the hash of the id.
         is_late = (await self._survey_group(self.new[0])).participation.stage == SplitStage.FILLING
         outcome = await self._write_command(self.record.group, place_keys(self.new[0], is_late=is_late))
         self._placing = outcome.data

@@ -62,7 +62,7 @@ class SplitGroupReporter:
 
         Return None if the change log no longer reaches back to the cursor.
 
-        `_is_scoped` is always true. Nodes of release 0.6.0 send and expect it.
+        `_is_scoped` is always true, and exists only because nodes of release 0.6.0 send and expect this argument.
 
         Raises:
             Resharded: a split has already replaced the set of shards that `layout` numbers.

@@ -92,8 +92,9 @@ class ShardedOperations:
                 if place is not None and (stored := await get_at(place)) is not None:
                     return stored
             if not is_current:
-                # Search all shards. A stale or snapshot read may see the record of the document's location (`bound`)
-                # and the shards at different times, so the document may be in another shard than the record says.
+                # Search all shards. `bound` records which shard has the document, but a stale read or a snapshot read
+                # may see that record and the shards at different times. So the document may be in a shard that the
+                # record does not name.
                 places = [place_of_hash(span.lo) for span in shard_hash_ranges(len(found.shards))]
                 return next(filter(None, await fan_out(map(get_at, places))), None)
             known = bound

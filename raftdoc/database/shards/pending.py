@@ -54,7 +54,10 @@ class ShardedPendingWrites:
         """Divide the writes among the groups. `locators` has one function per collection. May run in a thread."""
         self._all = fields
         self.strayed = strayed
-        """The collections in which an uncommitted write may give a document a shard key value of another shard."""
+        """The collections in which an uncommitted write may change which shard a document belongs to.
+
+        Such a write gives the document a shard key value that maps to another shard.
+        """
         self.collections: Sequence[str] = fields.collections
         numbers: dict[GroupId, list[int]] = {}
         self._groups: dict[tuple[str, bytes], GroupId] = {}
@@ -134,9 +137,10 @@ def _may_stray(fields: Command, collection: int, located: LocatedIds) -> bool:
 def _reject_misplaced_writes(
     fields: Command, collection: int, shard_key: str, uses: Mapping[bytes, IdUse], places: Places
 ) -> None:
-    """Reject the writes that a collection with a shard key does not support below cluster version 7.
+    """Below cluster version 7, reject the uncommitted writes that a collection with a shard key cannot support.
 
-    These are an insert whose id is already assigned to another shard, and an upsert whose shard cannot be determined.
+    Two kinds of write are rejected: an insert whose id is already assigned to another shard, and an upsert whose shard
+    cannot be determined.
     """
     for position, (number, step) in enumerate(fields.writes):
         kind, key, *_ = step

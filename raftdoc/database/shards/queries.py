@@ -246,8 +246,9 @@ class ShardedQueries:
                 if claim and (found := await self._locate_value(request, record, collection, claim, filter)):
                     group, has_owner = found
                     answer = await in_shard(group, ShardRoute(distribution, collection_id=claim.collection_id))
-                    # Safety: if the shard that owned the unique value found nothing, go on to query all shards. A
-                    # transaction may have moved the value to a document in another shard since the lookup.
+                    # Safety: if the lookup named this shard as the owner of the unique value, but the query found
+                    # nothing there, fall through and query all shards. Since the lookup, a transaction may have moved
+                    # the value to a document in another shard.
                     if not has_owner or answer.stats.documents_examined or answer.stats.keys_examined:
                         return answer
         if work.paging is not None:
@@ -378,8 +379,9 @@ class ShardedQueries:
         share_context = reading.shared.value.moment
         terms, answers = plan.first, dict[int, ShardResponse]()
         if plan.joined and isinstance(request.at, RecentSnapshot) and not request.at.indexes:
-            # The first read chooses the snapshot's time, late enough to include all acknowledged writes of the groups
-            # that it names. So name the groups of the joined collections now, or the join could miss such writes.
+            # The snapshot's time is not chosen yet. The first `cover` call chooses it, late enough to include all
+            # acknowledged writes, but only in the groups passed to that call. So also pass the groups of the joined
+            # collections now. Otherwise the join could miss acknowledged writes in those groups.
             names = map(reading.resolve_collection_name, plan.joined)
             groups = [group for name in names for group in self._placements.shard_groups(reading.database, name)]
             await self._clock_snapshots.cover(request, reading.database, [*[reading.groups[n] for n in terms], *groups])
@@ -484,7 +486,8 @@ class ShardedQueries:
                     return [*(await self._query_shards(request, reading, terms)).values()]
                 except Moved as moved:
                     await redirects.follow(moved)
-            # The database was dropped or renamed. If another one now has its name, NotFound restarts the whole query.
+            # The loop has ended because the database was dropped or renamed. If another database now has the name, this
+            # NotFound makes the whole query restart.
             raise NotFound("database", database)
         return []
 

@@ -52,7 +52,11 @@ class _Schedule:
 
     due_ns: int
     revision: int
-    """The shard's revision at the last check. The sweep skips ids registered since, whose inserts may be in flight."""
+    """The shard's revision at the last check.
+
+    The next sweep skips the bindings (id-to-shard records) that were written after this revision, because the inserts
+    of their documents may still be in flight.
+    """
     interval_ns: int
 
 
@@ -60,7 +64,10 @@ class _Clearance(NamedTuple):
     """The time limits up to which a sweep may remove the bindings (id-to-shard records) of deleted documents."""
 
     before_ms: Sequence[int]
-    """For each shard, a log time. A binding to that shard may be removed if it was marked as unused before then."""
+    """For each shard, a log time.
+
+    A binding that points to the shard may be removed if its document was confirmed to be absent before that time.
+    """
     horizon_ms: int
 
 
@@ -122,8 +129,9 @@ class BindingSweeper:
             vacant = {key: each for key, each in old.items() if each.vacant_ms}
             stale = await self._find_stale(record, route, {key: old[key] for key in old if key not in vacant})
             if stale and not all(each.home for each in stale.values()):
-                # These bindings lack fields that this shard reports only after it has applied a command of cluster
-                # version 7. Send it such a command, and leave the bindings to the next pass.
+                # These bindings lack `Binding.home`. This shard reports that field only after it has applied a command
+                # of cluster version 7. So send the shard such a command (a revocation that revokes nothing), and leave
+                # the bindings to the next pass.
                 await binder.revoke_in(replica.group)
                 return True
             await binder.settle(stale, {})

@@ -76,7 +76,7 @@ class ClockSnapshots:
 
     @property
     def is_available(self) -> bool:
-        """Whether all nodes keep the cluster clock. An unsharded database does not need it."""
+        """Whether the cluster version supports snapshots by the cluster clock, which only sharded databases need."""
         return self._node.level >= Feature.CLOCK_SNAPSHOTS
 
     # On the node that received the request --------------------------------------------------------
@@ -84,8 +84,9 @@ class ClockSnapshots:
     async def run_with_snapshot(self, request: Request, database: str, act: Callable[[Request], Awaitable[T]]) -> T:
         """Run `act` with a new snapshot in its request. If the snapshot becomes unavailable, retry with a newer one.
 
-        If `act` takes long, the shards retain the snapshot's states, because `act` may read a shard late or repeatedly:
-        a node scans its shards one by one, a merge can request more rows, and a join reads in rounds.
+        If `act` takes long, a background task makes the shards retain their states as of the snapshot. That is needed
+        because `act` may read a shard late or repeatedly: a node scans its shards one by one, a merge can request more
+        rows, and a join reads in rounds.
         """
         report, attempt = request.report, 0
         before = report.indexes, report.oldest
@@ -96,7 +97,8 @@ class ClockSnapshots:
 
         while True:
             reading = request._replace(at=RecentSnapshot())
-            # Start the background task from a timer, because most queries end before it fires, and so never need it.
+            # Start the `_keep_states` task only after a delay. Most queries end before the timer fires, and so never
+            # create the task.
             keeping.append(asyncio.get_running_loop().call_later(TRIM_INTERVAL_S, start_keeping))
             try:
                 return await act(reading)
@@ -171,9 +173,12 @@ class ClockSnapshots:
     async def open_state(
         self, request: Request, database: str, group: GroupId, collection: str, keys: Sequence[bytes]
     ) -> PinnedState | None:
-        """Return a group's pinned state, ready for a `get` of these documents, or None if a query is needed.
+        """Return a group's pinned state, ready for a `get` of the documents with these `keys`.
 
-        The primary shard is asked for a transaction's outcome only if that transaction writes one of these documents.
+        Return None if the caller has to run a query instead.
+
+        If a prepared cross-shard transaction writes one of these documents, its outcome is fetched from the primary
+        shard. The outcomes of other prepared transactions are not fetched.
         """
         if not isinstance(snapshot := request.at, PinnedSnapshot):
             return None
@@ -251,9 +256,10 @@ class ClockSnapshots:
     async def _take_in_shard(
         self, request: Request, database: str, snapshot: PinnedSnapshot, group: GroupId
     ) -> dict[GroupId, Cut]:
-        """Start a transaction's snapshot with one shard, and return the log positions that the caller must add to it.
+        """Start a transaction's snapshot when its first read needs only the shard `group`.
 
-        If the shard has a usable local replica, pin its current state and add it to the snapshot here, and return {}.
+        If the shard has a usable local replica, pin the replica's current state, add that state to the snapshot, and
+        return {}. Otherwise return the shard's log position, which the caller must add to the snapshot.
         """
         if self._find_usable_replica(group) is None:
             return await self._take(request, database, snapshot, [group])
@@ -280,8 +286,8 @@ class ClockSnapshots:
         cuts, *settled = await fan_out(finding)
         if settled:
             snapshot.time, snapshot.is_time_final = settled[0][first].until, True
-            # The snapshot's time may just have moved back. Look up again the position of each group that committed
-            # something after the new time. Usually there is no such group.
+            # The previous line may have moved the snapshot's time back. If a group's position includes an entry that
+            # was committed after the new time, look that position up again. Usually there is no such group.
             cuts |= await find_cuts([group for group, cut in cuts.items() if cut.since > snapshot.time])
         if snapshot.time < self._clock.jumped_to:
             raise Compacted(0, 0, "the node's clock was behind those of its peers when it took the snapshot")
@@ -333,7 +339,10 @@ class ClockSnapshots:
         return known | dict(chain.from_iterable(await fan_out(map(ask_leader, batches.values()))))
 
     async def _ask_replicas(self, request: Request, database: str, group: GroupId, *terms: Any) -> Cut:
-        """Ask each replica in turn for the group's log position at a past time. Only that time's leader knows it."""
+        """Ask each of the group's replicas in turn for the group's log position at a past time.
+
+        Only the node that led the group at that time knows the position.
+        """
         for node in self._placements.group_placement(group).hosts:
             try:
                 (cut,) = await self._dispatcher.dispatch_to_replica(
@@ -367,8 +376,9 @@ class ClockSnapshots:
     def _time_until_steady_ns(self) -> int:
         """Return how long this node must wait, after its clock has jumped, before it serves snapshots as a leader.
 
-        Safety: a later leader must not give a new write a time at or before one that this node has reported on. The
-        leader lease guarantees that, unless this node's clock has jumped ahead since the followers last received it.
+        Safety: once this node has reported a group's state at time T, no later leader may give a new write a time at or
+        before T. The leader lease normally guarantees that. The guarantee fails if this node's cluster clock has jumped
+        ahead since the followers last received a reading of that clock.
         """
         return self._clock.jumped_to + self._node.election_timeout_ns - self._clock.now()
 

@@ -69,7 +69,8 @@ class PeerClocks:
         if (current := self._unsent.get(record.group)) is None:
             current = self._unsent[record.group] = _Round()
             asyncio.get_running_loop().call_soon(self._send, record)
-        # Wait for only half of the remaining time, because the read may not need the node that is late.
+        # Wait for the peers for at most half of the time until the deadline. The transaction's read may not need the
+        # peer that is late, and must then still have time to run.
         wait_s = (deadline_ns - self._node.clock.now_ns()) / 2 / NS_PER_S
         await ensure_task()
         with suppress(TimeoutError):
@@ -115,7 +116,10 @@ class PeerClocks:
             self._stop_waiting(number, peer)
 
     def on_peer_hung(self, peer: NodeId) -> None:
-        """Do nothing: a request for a peer's clock times out before that peer counts as hung."""
+        """Do nothing, because no transaction still waits for a hung peer.
+
+        A request for a peer's clock times out before the peer counts as hung.
+        """
 
     def _stop_waiting(self, number: int, peer: NodeId) -> None:
         current = self._sent[number]

@@ -30,9 +30,9 @@ Snapshot: TypeAlias = tuple[tuple[GroupId, Index], ...]
 LOCAL_ATTEMPTS_MAX: Final = 5
 """How many times `try_take_locally` tries to find all local shards idle.
 
-The first attempt lets the replicas catch up, and the second waits for the cross-shard commits that the first found.
-Under steady cross-shard traffic, about half of the attempts find another unfinished commit. Several attempts pay off,
-because a read-only transaction without a snapshot may have to run twice.
+The first attempt lets the replicas catch up. The second waits for the unfinished cross-shard commits that the first
+attempt found. Under steady cross-shard traffic, about half of the attempts find yet another unfinished commit. Several
+attempts are worth their cost, because a read-only transaction that gets no snapshot may have to run twice.
 """
 LOCAL_BACKOFF_NS: Final = 100 * NS_PER_MS
 """How long `try_take_locally` backs off after all of its attempts have found the shards busy.

@@ -108,8 +108,9 @@ class UpdateSpec(FrozenRecord, kw_only=True, frozen=True):
     new_id: DocumentId = ""
     """The id of an upserted document, if neither the filter nor the update provides one."""
     is_new_id_random: bool = False
-    """Whether `new_id` is random, so that its last digits may be changed to make it hash to the document's shard.
+    """Whether `new_id` was generated at random.
 
+    If so, its last digits may be changed, so that the id hashes to the same shard as the document's shard key value.
     This field is not sent to other nodes.
     """
     named: DocumentId | None = None
@@ -156,7 +157,10 @@ class UpdateSpec(FrozenRecord, kw_only=True, frozen=True):
 
     @property
     def uses_default_collation(self) -> bool:
-        """Whether the collection's default collation applies. Even then, a lookup by id (`named`) compares exactly."""
+        """Whether the statement names no collation, so that the collection's default collation applies.
+
+        The id of a document that is addressed by id alone (`named`) is compared exactly in any case.
+        """
         return self.collation is None
 
     @property
@@ -251,7 +255,7 @@ class MatchedDocument:
     def id(self) -> DocumentId:
         """The id as it appears in the document. A key does not distinguish 1 from 1.0."""
         if not self.body and self._document is None:
-            # The document was listed, but not read.
+            # The search returned only the document's key, not its body, so the id has to be decoded from the key.
             return decode_id_key(self.key)
         return check_id(orjson.loads(id_json(self.body)) if self._document is None else self._document["_id"])
 
@@ -401,8 +405,9 @@ class UpdatePlan:
         if spec.sort is None and spec.collation is None and spec.own_filter is None:
             return {"filter": self.normal_filter}
         body = {"filter": self.normal_filter, "sort": spec.sort, "collation": spec.collation}
-        # Send the conditions that come from the caller's grants apart from the caller's own filter in two cases: a
-        # collation would make them match more documents, or a condition on `_id` would change which match comes first.
+        # The caller's grants add conditions to the filter. These are normally sent as part of `filter`, but go into
+        # `exact_filter` in two cases. If the statement has a collation, the collation would make the conditions match
+        # more documents. If the conditions test `_id`, they would change which match comes first.
         if spec.own_filter is not None and (spec.is_collated or b'"_id"' in encode_json(spec.grant_conditions)):
             body |= {"filter": spec.own_filter, "exact_filter": spec.grant_conditions}
         elif spec.own_filter is not None:
@@ -412,7 +417,8 @@ class UpdatePlan:
     def to_find_query(self, limit: int, bytes_max: int) -> FindQuery | None:
         """Return the query for the statement's documents, built from the filter and sort that are already parsed.
 
-        Return None if these are not enough. The caller must then parse the result of `to_find_body`.
+        Return None if the query cannot be built from the filter and sort alone. The caller must then parse the result
+        of `to_find_body`.
         """
         spec, filter = self.spec, self.filter
         is_search = filter.text is not None or filter.spatial is not None
@@ -690,7 +696,11 @@ class UpdatePlan:
         return self.build_effect_step(self._upserted), self._upserted.id
 
     def upserted_document(self) -> bytes:
-        """Return the document of the last `build_upsert_step`. It is cached, because `$rand` is not repeatable."""
+        """Return the document that the step from the last `build_upsert_step` call inserts.
+
+        If that call has computed the document, the cached copy is returned, because `$rand` would give other values in
+        a second computation.
+        """
         after = (self._upserted or self.compute_effect(None)).after
         assert after is not None
         return after

@@ -97,7 +97,7 @@ class Mover(Protocol):
     def list_destinations(self, votes: Mapping[GroupId, Outcome]) -> Collection[GroupId]: ...
 
     async def deliver(self, id: bytes, votes: Mapping[GroupId, Outcome], deadline_ns: int) -> dict[GroupId, Outcome]:
-        """Have the new shards lock the documents, and return their votes."""
+        """Have each moving document's new shard lock that document, and return the prepare votes of those shards."""
         ...
 
     async def settle(self, votes: Mapping[GroupId, Outcome]) -> None:
@@ -130,7 +130,10 @@ class DistributedTransaction(NamedTuple):
     claimer: UniqueKeyClaimer | None = None
     """Obtains the permits for unique indexes, which `ask` attaches to the commands."""
     take_turn: Callable[[], Awaitable[bool]] | None = None
-    """Queues behind other writers of the transaction's documents. Returns True if a retry then needs no backoff."""
+    """Waits for advisory locks on the transaction's documents, behind the other writers that want them.
+
+    Returns True if the next attempt can then start without a backoff.
+    """
     wait_for_unlock: Callable[[GroupId, bytes], Awaitable[None]] | None = None
     """Waits until a group has finished a prepared transaction."""
     is_contended: bool = False
@@ -317,7 +320,8 @@ class TwoPhaseCoordinator:
                     refused = select_first_error(refusals)
                 if refused.code in (MOVED, LEASE_LOST, *work.undecided):
                     return TwoPhaseDecision(refused, {})
-                # This attempt will write nothing, so the next writer need not wait until the rejection is recorded.
+                # The transaction is rejected, so this attempt will write nothing. Release its advisory locks now, so
+                # that the next writer need not wait until the rejection is recorded.
                 work.release_turn()
             else:
                 _check_same_collection_ids(votes.values())

@@ -247,8 +247,8 @@ class CrossShardTransactions:
         key = request.idempotency
         if key is None:
             raise error
-        # Name the collection in the command. If the collection has or had a shard key, an earlier attempt may have run
-        # in another shard, and the name lets that case be detected.
+        # Include the collection's name in the command, so that an earlier attempt that ran in another shard can be
+        # detected. Such an attempt is possible if the collection has or had a shard key.
         reason, named = error_to_reason(error), [] if collection is None else [collection]
         command = commands.record_rejection(error.code, reason, other_collections=named, idempotency=key)
         outcome = await self._record_in_primary(request, database, command)

@@ -88,8 +88,9 @@ class DocumentMover:
                 WantedUniqueKey(destination, ClaimTableRef(*table), key, each.id_key, owner_hash=owner_hash)
                 for table, key in each.claims
             ]
-        # Safety: claim the unique values with a new claimer, which has its own ticket (an identifier). Claims are
-        # removed by document id and ticket, so removing the old shard's claims would otherwise remove the new ones.
+        # Safety: claim the moving documents' unique values for their new shards with a new claimer, so that the new
+        # claims get a different ticket (the claimer's identifier) than the old shards' claims. Claims are removed by
+        # document id and ticket. With the same ticket, removing the old claims would also remove the new ones.
         claimer = self._router.create_claimer(next(iter(votes)), deadline_ns)
         if wants:
             await claimer.acquire_permits(wants, (), _EveryHolding())

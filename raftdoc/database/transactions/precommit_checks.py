@@ -87,8 +87,8 @@ class PrecommitChecks:
     ) -> tuple[Replica, IndexSummary, str | None] | None:
         """Return the local replica of a database or shard, and the collection's indexes and shard key.
 
-        Return None if there is no local replica, or if other fields can affect whether a write is accepted, as with a
-        schema.
+        Return None if there is no local replica. Also return None if a write can be rejected because of a field that is
+        neither indexed nor the shard key, for example by a schema.
         """
         replica = self._directory.group_replica(shard) if shard else self._directory.database_replica(database)
         if replica is None:
@@ -208,10 +208,12 @@ class PrecommitChecks:
         keys: Sequence[tuple[str, bytes]],
         at: Sequence[tuple[GroupId, Index]] = (),
     ) -> list[bytes | None] | None:
-        """For each (index name, value key), return the id key of a document in any shard that has it, or None.
+        """For each (index name, value key) in `keys`, return the id key of a document that has that value, or None.
 
-        If the collection is stored in one group, return None instead of a list: the caller's trial run of its writes
-        finds the duplicates there. The caller needs no right to read. With `at`, search that snapshot.
+        All shards are searched, in the snapshot `at` if that is given. The caller needs no right to read the documents.
+
+        If the collection is stored in one group, return None instead of a list. The caller then finds any duplicates
+        when it tries its writes on a private copy of that group's state.
         """
         if len(groups := self._placements.shard_groups(database, collection)) < 2:
             return None

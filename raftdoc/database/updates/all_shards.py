@@ -72,7 +72,11 @@ All their ids must be in memory together. This many ids take about 200 MiB.
 PAGE_IDS_MAX: Final = LIST_LIMIT_MAX
 WINDOW_IDS_MAX: Final = 2000
 WINDOW_BYTES_MAX: Final = 256 * KIB
-"""After a timeout, a search continues in windows of ids, which are added to the filter. These limit a window's size."""
+"""The limits on the number of ids in a search window, and on their total size.
+
+After a search has timed out, it continues in windows: it lists the collection's next ids, and runs the filter only on
+the documents with these ids.
+"""
 SCALE_MIN: Final = 1 / 16
 SCALE_MAX: Final = 8
 """The bounds on a chunk's size, as a multiple of an unsharded chunk's size.
@@ -131,11 +135,14 @@ class _Search(UpdateTargetSearch):
         self._primary = primary
         self._keys: list[bytes] | None = None
         self._listed_to: bytes | None = None
-        """`_keys` has all matches up to this id key. None once the search has reached the end."""
+        """The id key up to which the search has listed the matches in `_keys`. None once it has listed all matches."""
         self._is_slow = False
         self._placements = service.services.placements
         self.places: dict[bytes, int] = {}
-        """Maps each match's id key to a hash that identifies the shard where the search saw it. It may have moved."""
+        """Maps each match's id key to a hash that identifies the shard in which the search saw the document.
+
+        The document may have moved to another shard since.
+        """
         self.scale = 1.0
 
     async def next_batch(self, after: bytes | None, bounds: CommandLimits) -> Batch:
@@ -186,7 +193,8 @@ class _Search(UpdateTargetSearch):
         found = [
             MatchedDocument(key, each.revision, each.body, plan.estimate_effort(each.body)) for key, each in stored
         ]
-        # Safety: test the filter after reading, so that the revision that the commit checks is one that matched.
+        # Safety: test the filter again now that the documents have been read. The commit checks only that each document
+        # still has the revision that was read, so that revision must be one that matches.
         if plan.filter.text is not None:
             matching = {*await self._select_matches(keys)}
             return [each for each in found if each.key in matching]
@@ -244,8 +252,8 @@ class _Search(UpdateTargetSearch):
             except DeadlineExceeded:
                 self._is_slow = True
         if self._is_slow:
-            # Search a bounded range of ids instead. A query that times out has no partial result, so retrying it would
-            # make no progress.
+            # The search has timed out, so list a limited number of ids, and run the filter only on those documents.
+            # Repeating the whole query would make no progress, because a query that times out has no partial result.
             window = parse_find({**ALL_IDS, "limit": WINDOW_IDS_MAX}, bytes_max=WINDOW_BYTES_MAX)
             candidates, end = await self._query_after(window, after, NO_LIMIT, lists_matches=False)
             keys = await self._select_matches(candidates)
@@ -354,7 +362,10 @@ class _Task(UpdateTask):
         mode: BulkMode,
         search: SearchCheck | None = None,
     ) -> Outcome:
-        """Commit the steps before the first rejected one. Report the rest as stale, so that the caller rereads them."""
+        """Commit the steps that precede the first rejected step, and return the outcome.
+
+        The remaining steps are reported as stale, so that the caller reads their documents again.
+        """
         database, name, changes = self.loop.database, self._collection, self.plan.changes_used_by(steps)
         items = [
             BulkItem(decode_id_key(step[1]), step, None if (at := change_position_of(step)) is None else changes[at], 0)
@@ -399,8 +410,9 @@ def _skip_from_failure(
 ) -> tuple[list[TransactionWrite], list[StepResult]]:
     """After a failed attempt, return the writes for the next attempt, and the results of the writes that it skips."""
     if position := reason.pop("position"):
-        # Safety: if earlier writes precede the rejected one, report it as stale, so that it is tried again later. The
-        # failed attempt has released its locks, so the rejection may be wrong by the time the earlier writes commit.
+        # Safety: the rejected write is not the first one, so report it and all later writes as stale, which makes the
+        # caller try them again. The rejection cannot be reported as final: the failed attempt has released its locks,
+        # so the write may have become valid by the time the earlier writes commit.
         return writes, [STALE] * (len(writes) - position)
     writes = writes if mode == BulkMode.UNORDERED or mode.should_continue(code) else writes[:1]
     return writes, [StepResult(code, 0, 0, reason or None), *[STALE] * (len(writes) - 1)]

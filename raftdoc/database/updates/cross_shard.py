@@ -141,8 +141,9 @@ class ShardedSingleUpdates:
     ) -> FilterUpdateResult:
         """Update, replace or delete the first matching document, in whichever shard it is.
 
-        The result may instead have only a `target_id`. The caller must then change the document with that id. If that
-        document no longer matches, the caller calls this method again, with `lost` counting those failures.
+        This method may also just find the document without changing it. The result then has only a `target_id`, and the
+        caller must change the document with that id. If the document no longer matches by then, the caller calls this
+        method again, and passes in `lost` how often that has happened.
 
         Raises:
             UpdateRefused: the change cannot be applied to the document. Nothing was written.
@@ -202,7 +203,8 @@ class ShardedSingleUpdates:
         key = request.idempotency
         if changed.modified or changed.upserted_id is not None or (changed.matched and key is None):
             return changed
-        # Inherit `begun_ms`, so that the insert's idempotency record expires together with the shards' records.
+        # The insert runs under a derived idempotency key. Give that key the time at which the original key was first
+        # recorded (`begun_ms`), so that the insert's idempotency record expires together with the shards' records.
         key = key and key._replace(key=_upsert_key(key.key), begun_ms=request.report.key_begun_ms or key.begun_ms)
         with request.merging(request.fork()._replace(idempotency=key, is_key_fresh=False)) as step:
             if not changed.matched:
@@ -290,13 +292,16 @@ class CrossShardUpdate:
         """Attempt the change. If a concurrent write gets in first, queue behind the competing writers and try again."""
         loop, plan, subject = self._loop, self._plan, (self._database, self._collection, b"")
         if self._lost is not None and self._lost.total >= TARGETS_MAX:
-            # Other writers have changed every document that this update has chosen so far, and would do so again. Count
-            # that as a lost race, so that the first attempt already reserves its document.
+            # This update has repeatedly chosen a document by id, and each time another writer changed the document
+            # first. That would happen again. So start as if one attempt had already lost to a concurrent write, which
+            # makes the first attempt lock its document.
             loop.lost_count = 1
         elif may_target:
             # Concurrent updates with the same user and filter share one search. The filter already includes the
-            # conditions of the user's grants. A repeated search (`_lost` is set) is not shared with a first one,
-            # because only a repeated search locks the collection against other writers.
+            # conditions of the user's grants.
+            #
+            # `_lost` is set if the update is searching again because its first document stopped matching. Only such a
+            # repeated search locks the collection against other writers, so it is not shared with a first search.
             key = *subject, self._loop.request.user, encode_json(plan.spec.filter), self._lost is None
             self._shared = SharedSearch(key)
         # A sorted write would probably want the same document as the writers in the queue.
@@ -378,8 +383,9 @@ class CrossShardUpdate:
             # An id is rarely taken, and the commit would find out. So look only if an attempt has failed.
             await self._check_upsert_id_free(id)
         responses = await run(max(size, len(after)), _build_responses, plan, effect, is_brief=plan.is_entirely_cheap)
-        # Safety: stop if this node has meanwhile learned that the collection is stored in a single group. In that case,
-        # a conflict with a concurrent write would be recorded as the request's final outcome, instead of being retried.
+        # Safety: leave the cross-shard path if this node has meanwhile learned that the collection is stored in a
+        # single group. If we committed from here, a conflict with a concurrent write would be recorded as the request's
+        # final outcome, instead of being retried.
         self._check_spans_shards()
         # A unique index rejects the new document if another match appears, so the other shards need no locks.
         is_guarded_by_index = match.is_unique and stays_matching and not self._loop.lost_count
@@ -453,8 +459,8 @@ class CrossShardUpdate:
             # Safety: nothing has validated the document that rejects the change.
             raise LostRace
         if is_collection_not_found(error) and request.idempotency is not None and request.has_fresh_key:
-            # Look for an earlier attempt first. If the dropped collection had a shard key, a shard may have applied the
-            # change.
+            # Before recording that the collection is missing, search the shards for an earlier attempt of this request.
+            # If the collection had a shard key, such an attempt may have applied the change in a shard before the drop.
             primary = (await self._placements.fetch_record(self._database, deadline_ns=request.deadline_ns)).group
             await self._service.primary.reject_if_applied_elsewhere(request, self._database, primary)
         # An earlier attempt may have succeeded on another document, or before the collection was dropped.

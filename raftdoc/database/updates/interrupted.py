@@ -147,11 +147,13 @@ class SplitAwareUpdates:
         if is_retry and earlier is None and (found := await self._primary.find_outcomes(request, database)):
             return await self._replay_earlier_result(request, database, collection, spec, next(iter(found)))
         if earlier is None and lost is not None:
-            # `lost` means that the update is searching again, which happens only in a sharded database. So skip the
-            # dispatcher, and call the handler for sharded databases directly.
+            # `lost` is set if the update is searching again because the document that it chose has stopped matching.
+            # That happens only in a sharded database, so skip the dispatcher, and call the handler for sharded
+            # databases directly.
             return await self._single_updates.change(request, database, collection, spec, lost)
         if earlier is None and spec.multi and await self._is_registered_before_key(request, database, collection):
-            # No old shard has a record of the change, so run all of it in the new shards.
+            # An earlier attempt registered the idempotency key before a split, but no old shard has a record of the
+            # update. So run the whole update in the new shards.
             changed = FilterUpdateResult(operation=await self._find_operation_id(request, database))
             return await self._resume_in_new_shards(request, database, collection, spec, [ResumeState()], changed, 0)
         if earlier is None:
@@ -226,10 +228,12 @@ class SplitAwareUpdates:
         return operation_id(record.group, request.idempotency.key)
 
     async def _is_registered_before_key(self, request: Request, database: str, collection: str) -> bool:
-        """Return whether an earlier attempt only registered its idempotency key, and a split then added a shard key.
+        """Return whether a split gave the collection a shard key after an earlier attempt of this update had begun.
 
-        With a shard key, the update must record its progress in the primary shard. It needs a derived idempotency key
-        for that, because the registration already occupies the original key there.
+        This applies only if that attempt registered its idempotency key in the primary shard, and did nothing else.
+
+        With a shard key, the update must record its progress in the primary shard. The registration already occupies
+        the original idempotency key there, so the update needs a derived idempotency key.
         """
         key = request.idempotency
         if key is None or not self._placements.has_free_ids or not self._predecessors.may_predate_split(database, key):

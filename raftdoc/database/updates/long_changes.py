@@ -136,8 +136,9 @@ class ExpensiveUpdates:
         # Wait for earlier changes to the same large document. Only one concurrent change could succeed.
         subject = database, modification.collection, modification.step[1]
         if self._turns.is_busy(subject):
-            # Discard the document before waiting. The running change will make it outdated, and each waiter would keep
-            # its own copy in memory.
+            # Another change of this document is running. Discard our copy of the document before we wait for that
+            # change: the copy will be outdated afterwards, and otherwise every waiting request would keep a copy in
+            # memory.
             method.seen = None
         return loop.run_in_turn(method, self._turns.take_turn(request, subject))
 
@@ -197,8 +198,9 @@ class _PrecomputedChange:
         except (NotFound, PreconditionFailed):
             if step is self.change:
                 raise
-            # Retry in both possible cases. If a concurrent write changed the document, this failure was not recorded
-            # under the idempotency key. If it is the recorded result of an earlier attempt, the retry reports it.
+            # This error has two possible causes, and a retry handles both. If a concurrent write has changed the
+            # document, the error was not recorded under the idempotency key, so the retry runs afresh. If the error is
+            # the recorded result of an earlier attempt, the retry reports it.
             raise LostRace from None
 
 

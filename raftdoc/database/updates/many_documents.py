@@ -86,7 +86,7 @@ class MultiUpdate:
     """Changes all matching documents in chunks. Each attempt writes one chunk, or inserts an upsert's document."""
 
     def __init__(self, task: UpdateTask, shares: WriterLines | None) -> None:
-        """`shares` is a queue in which each chunk waits first, so that the shards send large chunks one at a time."""
+        """Each chunk first waits in the queue `shares`, if given, so that shards send large chunks one at a time."""
         self._task = task
         self._loop = task.loop
         self._plan = task.plan

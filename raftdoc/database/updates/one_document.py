@@ -90,7 +90,8 @@ class FirstMatchUpdate:
             self._loop.reservation.release()
             if (named := self._plan.spec.named) is None:
                 return await self._record_no_match()
-            # Record in the log that the document which the caller addressed by id does not exist. This raises NotFound.
+            # The caller addressed a document by id, and that document does not exist. Record this result in the log,
+            # with a deletion that expects no document. The call then raises NotFound.
             return await self._modify(update_steps.delete_step(id_key(named), expected=0), aim=DocumentSelection.ABSENT)
         except DuplicateKey as error:
             if new_id is None or error.replayed or not self._should_record_rejections:

@@ -401,8 +401,9 @@ class UpdateTargetSearch:
         routes = self._loop.request.routes
         if self.routing_key is None and not routes:
             return
-        # Without a `routing_key`, only the request's routes are checked and no document is read. That needs no new read
-        # barrier, because the state that the search has just read is recent enough.
+        # Without a `routing_key`, the code below reads no document, and only verifies that the request was routed to
+        # the right shard. That needs no new read barrier, because the state that the search has just read is recent
+        # enough.
         find = self._reads.find_replica if self.routing_key is None else self._reads.read_barrier
         machine = database_machine(await find(self._loop.request, self._database))
         for route in routes:

@@ -158,8 +158,8 @@ class ShardedUpdates:
     ) -> FilterUpdateResult:
         """Have each shard change its own documents independently, or all shards together if id order matters.
 
-        With an idempotency key, each shard records its own progress. The primary shard first records the key, with
-        whether the update is an upsert.
+        With an idempotency key, each shard records its own progress. Before that, the primary shard records the key,
+        and notes in that record whether the update is an upsert.
 
         Raises:
             Conflict: the request has a key, and its collection was replaced before any document was changed.
@@ -177,8 +177,9 @@ class ShardedUpdates:
                 request, database, collection, whole, distribution, must_exist=True
             )
         except KeyExpired:
-            # The idempotency key has a record of another kind. An earlier attempt may have updated all shards together,
-            # because it saw a unique index that this attempt does not see. If so, continue in the same way.
+            # The primary shard already has a record for the idempotency key, and that record is not a registration. An
+            # earlier attempt may have updated all shards together in id order, because it saw a unique index that this
+            # attempt does not see. If so, continue in id order too.
             earlier = await self._primary.get_key_status(request, database)
             if earlier is None or not is_chunk_of_all_shards(earlier.outcome):
                 raise
@@ -248,8 +249,9 @@ class ShardedUpdates:
             len(shards) < 2 or not await self._may_take_values(request, database, collection, spec)
         ):
             return False
-        # Id order is needed, with one exception. An earlier attempt, before an upgrade or a new index, may have let
-        # each shard work independently. Its progress is then recorded in the shards, so it must continue there.
+        # The update should run in id order, unless an earlier attempt has already let each shard work independently.
+        # That can have happened before an upgrade, or before a unique index was created. The earlier attempt's progress
+        # is then recorded in the individual shards, so this attempt must continue in the same way.
         earlier = await self._primary.get_key_status(request, database)
         return earlier is None or not is_key_registration(earlier.outcome.data)
 
@@ -258,7 +260,8 @@ class ShardedUpdates:
         if spec.is_delete:
             return False
         record = await self._placements.fetch_record(database, deadline_ns=request.deadline_ns)
-        # A stale read saves a read barrier. Missing a new index is harmless, because it still rejects every duplicate.
+        # Read the indexes with a stale read, which saves a read barrier. It is harmless if this misses a new unique
+        # index, because that index still rejects every duplicate when the writes are applied.
         own, statuses = self._dispatcher.internal_subrequest(request)._replace(consistency="stale"), []
         with suppress_missing("collection"):
             statuses = await self._dispatcher.dispatch_to_group(record.group, INDEXES, own, database, collection)

@@ -154,7 +154,10 @@ class UpdateTask:
         return self.write_command(command)
 
     def record_rejection(self, code: str, reason: dict[str, Any] | None = None) -> Awaitable[Outcome]:
-        """Record a rejection under the request's key and raise it, unless an earlier attempt has an outcome."""
+        """Record an error under the request's idempotency key, and raise that error.
+
+        If an earlier attempt has already recorded an outcome under the key, that outcome applies instead.
+        """
         key, routing_key = self.loop.request.idempotency, self.search.routing_key
         assert key is not None
         about = None if routing_key is None else (self._collection, routing_key)

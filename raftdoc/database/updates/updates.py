@@ -160,7 +160,8 @@ class UpdateService:
     def with_fixed_time(self, request: Request, spec: UpdateSpec) -> Request:
         """Return the request with a fixed `$$NOW`, if the update needs the same time in several evaluations.
 
-        A multi-document update searches repeatedly. An update that stores the time must be validated with that time.
+        There are two such cases. A multi-document update searches repeatedly, and every search must use the same time.
+        An update that writes the current time into a document must be validated with the time that it wrote.
         """
         if not request.now_ms and (spec.multi or spec.may_store_time):
             return request._replace(now_ms=self._reads.wall_ms())

@@ -130,8 +130,9 @@ class WaitTables:
         try:
             if not (hold.grant_if_first() or await self._wait_in_line(terms, hold, granted, deadline_ns)):
                 return False
-            # If a driver's transaction had to queue behind another writer, it need not also wait for prepared
-            # transactions on these documents. Their outcome is already certain, and the driver's reads respect it.
+            # A writer normally also waits for the prepared transactions that will change its documents. Skip that wait
+            # for a driver's transaction that had to queue behind another writer. The outcome of the prepared
+            # transactions is then already certain, and the driver's reads take that outcome into account.
             awaits_locks = is_new or not terms.ticket.startswith(SESSION_TICKET_PREFIX)
             is_full = False
             for replica, own in shares:
@@ -174,8 +175,9 @@ class WaitTables:
             if any(self._is_older_rival(each, hold) for each in hold.find_blockers()):
                 return False
         elif not terms.is_transaction:
-            # This writer is an update, and the transactions that block it may have lost their clients. Make their locks
-            # expire before the update's deadline, as `_on_block` does for a blocked command.
+            # The waiting writer is an update. A transaction that blocks it may have lost its client, and then never
+            # releases its locks. So make the transactions' locks expire before the update's deadline, as `_on_block`
+            # does for a blocked command.
             for holder in holders:
                 if holder.terms.is_transaction:
                     self._shorten_lease(holder, end_ns)
@@ -190,8 +192,8 @@ class WaitTables:
                 period_ns = STALL_NS - UNWATCHED_NS if ahead is None else STALL_NS
                 ahead = [self._by_hold[each] for each in islice(hold.find_blockers(), WATCHED_BLOCKERS_MAX)]
             if terms.is_transaction:
-                # Yield once, so that the writer that released the lock can send its response first. That writer's
-                # client can then work while this transaction runs.
+                # Yield to the event loop once, so that the previous holder of the lock can send its response before
+                # this transaction continues. The previous holder's client can then work while this transaction runs.
                 await asyncio.sleep(0)
             return True
         finally:
@@ -298,7 +300,10 @@ class WaitTables:
             self._start_task(self._check_owner(holder))
 
     async def _check_owner(self, holder: _Holder, rival: Owner | None = None) -> None:
-        """Ask an open transaction's node whether it is still writing. If so renew its locks, else release them."""
+        """Ask the node of an open transaction whether the transaction is still writing.
+
+        If it is, renew the transaction's locks. Otherwise release them.
+        """
         owner, request = holder.terms.owner, self._dispatcher.internal_request(self._now_ns() + 4 * LEASE_NS)
         assert owner is not None, holder.terms
         is_writing = False
@@ -324,8 +329,9 @@ class WaitTables:
             # waits for might not be admitted.
             self._node.admission.finish(request.slot)
         if proposal.ticket:
-            # The sender may hold locks of its own. To avoid a deadlock, the writers that block the sender may now
-            # ignore these locks, so check again whether their queued commands can proceed.
+            # A command with a ticket may come from a writer that holds locks of its own. To avoid a deadlock, the
+            # writers that block this command are now allowed to ignore those locks. So check again whether any queued
+            # command can proceed.
             asyncio.get_running_loop().call_soon(self._recheck_commands, group)
         now_ns, error = self._now_ns(), self._choose_return_error(proposal)
         end_ns = now_ns + LEASE_NS
@@ -349,8 +355,9 @@ class WaitTables:
         return None if weight >= ENTRY_BYTES_MAX else Locked(HELD_DETAIL)
 
     def _end_wait(self, group: GroupId, proposal: Proposal, blockers: object, error: RaftdocError | None) -> None:
-        # Forget which locks blocked the command. If it keeps waiting, it then also waits for locks that were granted in
-        # the meantime, as if it had just arrived.
+        # The time limit of a blocked command's wait has passed, so forget which locks blocked the command. Without an
+        # `error`, the command keeps waiting as if it had just arrived: it now also waits for the locks that were
+        # granted in the meantime.
         if proposal.is_blocked and proposal.blockers is blockers:
             proposal.blockers, proposal.wait_error = None, error
             self._recheck_commands(group)

@@ -54,9 +54,11 @@ class WriterLines:
         self._counts = Counter[ContentionKey]()
         self._holders: dict[ContentionKey, TurnHolder] = {}
         self._filters: dict[ContentionKey, JsonValue] = {}
-        """The filter of the last writer that got a turn in each queue, until this node has no writers in that queue.
+        """For each queue, the filter of the writer that most recently reached the front.
 
-        Between two turns there is no holder. A newcomer with this filter would then overtake the waiting writers.
+        The entry remains until this node has no writers left in the queue. `_holders` is not enough, because it has no
+        entry between one writer's turn and the next. A new writer with the same filter could use that gap to overtake
+        the waiting writers.
         """
         self.writing: set[ContentionKey] = set()
         """The documents that writers have found and are writing, until the first of their commands returns."""

@@ -24,7 +24,10 @@ from raftdoc.routing.requests import Request
 
 OPEN_LEASE_NS: Final = 4 * LEASE_NS
 RELEASED_MAX: Final = 64
-"""A writer explicitly releases at most this many locks. Each release costs an RPC, so older locks just expire."""
+"""The most locks that a writer releases explicitly, because each release costs an RPC.
+
+The writer's older locks are left to expire.
+"""
 
 Reserved: TypeAlias = tuple[GroupId, NodeId, int]
 """An advisory lock on another node: the Raft group, the node that granted the lock, and the lock's number there."""

@@ -120,10 +120,11 @@ class DocumentReservation:
         return True
 
     def try_reuse(self) -> bool:
-        """After a lost race, return whether to search once more while keeping the current locks.
+        """After an attempt has lost to a concurrent write, return whether to search once more under the current locks.
 
-        A collection in several groups is locked one node at a time, so a transaction can slip in before the last lock
-        and win the race. Keeping the locks shuts out further transactions, whereas locking again would reopen the gap.
+        A collection that spans several groups is locked one node at a time. So a transaction can start writing before
+        the last lock is granted, and make the attempt fail. Keeping the locks shuts out further transactions, whereas
+        releasing and retaking them would give another transaction the same chance.
         """
         self._is_reused, self._may_reuse = self._may_reuse, False
         return self._is_reused

@@ -23,7 +23,10 @@ class HoldTerms(NamedTuple):
     age: Age
     lease_ns: int
     is_transaction: bool = False
-    """Whether the writer is a transaction. Until it commits, its locks do not block a PREPARE that only reads."""
+    """Whether the writer is a transaction.
+
+    Until such a writer sends its commit, its locks do not block a PREPARE command that only reads the documents.
+    """
     owner: Owner | None = None
     """The driver's open transaction that has written the documents, or None for any other writer.
 
@@ -31,7 +34,10 @@ class HoldTerms(NamedTuple):
     """
     admits_open: bool = False
     has_written: bool = False
-    """Whether the writer is an open transaction that already has locks. It may then pass locks with `admits_open`."""
+    """Whether the writer is an open transaction that already has locks.
+
+    Such a writer does not wait for the locks of other writers that have `admits_open` set.
+    """
 
 
 TAKE_HOLD: Final[RpcKind[bool]] = RpcKind("take_hold", passthrough, passthrough, is_of_node=True)

@@ -48,7 +48,10 @@ It is half of a write's default timeout, so that a write that waits for these do
 TURNS_MAX: Final = 4096
 """The most HTTP transactions whose locks a node tracks. Beyond that, the least recently queued one is evicted."""
 TURN_DOCUMENTS_MAX: Final = 64
-"""The most documents that a rerun locks. With more, a transaction that loses repeatedly locks whole collections."""
+"""The most documents that a transaction locks before it runs again.
+
+If a transaction needs more documents than this and has conflicted repeatedly, it locks their whole collections instead.
+"""
 
 
 def select_documents(
@@ -213,9 +216,9 @@ class TransactionTurns:
 
     async def take_for_driver(self, writer: Writer, request: Request, documents: Sequence[DocumentKey]) -> bool:
         """Wait, for a limited time, to lock `documents` for a driver's retried transaction. Return True on success."""
-        # Keep a key if `_may_delay_writes` returns None, which means that there is no document to test against the
-        # caller's row filter. That gives the caller no new power, because its transaction could lock the key by writing
-        # it.
+        # Lock only the keys that the caller may write. `_may_delay_writes` returns None if the key has no document to
+        # test against the caller's row filter. Lock such a key too: that gives the caller no new power, because its
+        # transaction could also lock the key by writing it.
         database = writer.database
         held = [each for each in documents if await self._may_delay_writes(request, database, *each) is not False]
         self.waits.free_slot(request)
@@ -338,7 +341,10 @@ class CommitTurn:
 
     @asynccontextmanager
     async def hold_share(self, group: GroupId, share: ParticipantShare) -> AsyncIterator[None]:
-        """Lock all documents that a large commit writes in `group`, while its command is sent to that group."""
+        """Lock all documents that a large commit writes in `group`, until the `async with` block ends.
+
+        The caller sends the commit's command to that group inside the block.
+        """
         writer, documents = self._create_writer(TURN_NS_MAX), [(name, step[1]) for name, step in share.writes]
         try:
             await self._turns.waits.take(writer, {group: documents}, self.request.deadline_ns)

@@ -31,9 +31,10 @@ from raftdoc.statemachine.catalog.records import DatabaseRecord
 
 TICKET_BYTES: Final = 12
 ADMITTING_MAX: Final = 3
-"""An update that locks documents on several nodes lets open transactions bypass its locks for this many attempts.
+"""For how many attempts an update that locks documents on several nodes lets open transactions bypass its locks.
 
-That avoids a deadlock with a transaction for which the update is waiting on another node.
+The bypass avoids a deadlock in which a transaction waits for the update on one node, while the update waits for that
+transaction on another node.
 """
 PINNED_PREFIX: Final = b"\0\0"
 """Marks a lock key that names its shard (`pin_to_shard`). No id key or unique value begins with two zero bytes."""
@@ -145,9 +146,10 @@ class Waits:
             if own and (leader := self._leaders.best_guess(group)) is not None:
                 by_node.setdefault(leader, []).append((group, own))
         if writer.terms.owner is None:
-            # An update that locks on several nodes lets open transactions bypass its locks, to avoid a deadlock. It
-            # stops doing so after ADMITTING_MAX attempts, or it could starve. A deadlock then lasts until a lease
-            # expires.
+            # An update that takes locks on several nodes lets open transactions bypass those locks, because the update
+            # and a transaction could otherwise wait for each other on different nodes. After ADMITTING_MAX attempts,
+            # the update no longer allows the bypass, so that it cannot starve. If a deadlock occurs then, it lasts
+            # until the lease of one of the locks expires.
             writer.take_count += 1
             admits_open = len(by_node) > 1 and not writer.terms.is_transaction and writer.take_count <= ADMITTING_MAX
             writer.terms = writer.terms._replace(admits_open=admits_open)
@@ -155,8 +157,9 @@ class Waits:
             writer.terms = writer.terms._replace(has_written=True)
         if writer.terms.owner is not None and len(by_node) > 1:
             return all(await fan_out(map(partial(self._take_on, writer, deadline_ns), by_node, by_node.values())))
-        # All writers visit the nodes in the same order, so that they cannot deadlock. Release the writer's earlier
-        # locks first, except on the first node: that node swaps them for the new locks atomically.
+        # Visit the nodes in sorted order, so that two writers that do so cannot deadlock. Unless the writer is an open
+        # transaction, release its earlier locks first. The first node is left out of that release, because it swaps the
+        # earlier locks for the new ones atomically.
         if writer.terms.owner is None:
             self._release_except(writer, min(by_node, default=None))
         for node in sorted(by_node):
@@ -183,17 +186,20 @@ class Waits:
             if request.deadline_ns - self._now_ns() < LEASE_NS // 2:
                 raise DeadlineExceeded(f"the deadline passed while {reason}", outcome="not_applied")
             if self._now_ns() - began_ns < LEASE_NS:
-                # A stalled queue is reported only after more than LEASE_NS. An earlier failure therefore means that the
-                # leader has reached its limit of waiting writers.
+                # `take` has failed in less than LEASE_NS, which is too soon for it to report a stalled queue. So the
+                # cause must be that the leader has reached its limit of waiting writers.
                 raise OverBudget("too many writers wait for documents")
             if any(not key for own in documents.values() for _, key in own):
-                # An empty key requests a lock on a whole collection, and younger writers queue behind that request.
-                # Move this writer to the back of the queue, so that it does not block them all while it waits for one
-                # document.
+                # This writer is waiting for a lock on a whole collection (an empty key), and all younger writers of the
+                # collection queue behind it. Reset its age, which moves it to the back of the queue, so that it does
+                # not block all of them while a single locked document holds it up.
                 writer.terms = writer.terms._replace(age=self._get_age())
 
     def free_slot(self, request: Request) -> None:
-        """Stop counting a waiting request as running, so that it cannot keep the lock's owner from being admitted."""
+        """Stop counting a waiting request against the limit on concurrent requests.
+
+        Otherwise the request could keep the owner of the lock that it waits for from being admitted.
+        """
         self._node.admission.finish(request.slot)
 
     async def _take_on(self, writer: Writer, deadline_ns: int, node: NodeId, shares: Shares) -> bool:

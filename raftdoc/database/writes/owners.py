@@ -34,7 +34,8 @@ The first write to a collection may need two: one to learn the distribution, and
 class Redirects(Record):
     """Handles the redirects (`Moved` errors) that one step of a request receives.
 
-    The caller retries only that step, because earlier steps may have registered the request's idempotency key.
+    After a redirect, the caller retries only that step. It does not restart the whole request, because the earlier
+    steps may have registered the request's idempotency key.
     """
 
     _primary: PrimaryShard
@@ -108,8 +109,9 @@ class OwnerSearch(Redirects):
         if not isinstance(rejection, NotFound) or rejection.what != "collection":
             raise rejection
         if self._is_collection_missing:
-            # After the first NotFound, `is_done_on_primary` redirected the write to the primary shard for a replay. A
-            # concurrent request has since overwritten the cached distribution, so stop instead of looping.
+            # The collection is reported missing for the second time. After the first time, `is_done_on_primary` changed
+            # this node's cached distribution, so that the write would go to the primary shard and replay its outcome. A
+            # concurrent request has since overwritten that cache entry. Fail instead of looping.
             raise KeyExpired(KEY_REUSED_MESSAGE) from rejection
         self._is_collection_missing, self._count = True, 0
         if not await self._primary.is_done_on_primary(self._request, self._database, self._collection, self._ids):
