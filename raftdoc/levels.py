@@ -227,9 +227,15 @@ class Feature:
     COLLATED_CHANGES: Final = 7
     """The conditions and operators of a write by id follow the default collation of its collection."""
     COMPUTED_UPDATES: Final = 7
-    """A transaction's `replace` can be marked `as_update`. A dry run uses this to return the result of an update."""
+    """A `replace` in a transaction can carry the flag `as_update`.
+
+    A dry run sets the flag when it reports an update with operators or a pipeline as a `replace` with the new document.
+    """
     STATEMENT_TIMES: Final = 7
-    """A driver's transaction commits with the time of each statement, for validators and grants that test the time."""
+    """The commit of a driver's transaction carries the time at which each of its statements ran.
+
+    Validators and grants that depend on the current time are checked against these times.
+    """
     CLOCK_SNAPSHOTS: Final = 7
     """All nodes share a hybrid logical clock, so a read gets a snapshot of all shards without pausing their writes."""
     KEY_HOLDERS_AT: Final = 7
@@ -237,9 +243,15 @@ class Feature:
     COMMIT_BY_READ_INDEX: Final = 7
     """A follower advances its commit index from a ReadIndex response, so the leader sends no extra heartbeat."""
     WAIT_TABLES: Final = 7
-    """Document locks on other nodes go to the oldest writer. An open transaction keeps its locks until it ends."""
+    """A writer can queue for document locks on other nodes, which grant them to the oldest writer first.
+
+    An open transaction keeps its locks until it ends.
+    """
     FREE_IDS: Final = 7
-    """A document id can move to another shard, so a deleted id can be reused, and a shard key value can change."""
+    """In a collection with a shard key, a document id is no longer tied to one shard forever.
+
+    So the id of a deleted document can be reused in another shard, and a document's shard key value can change.
+    """
     LOCAL_UNIQUE_KEYS: Final = 7
     """A unique index that contains the shard key is checked within one shard, without claiming values across shards."""
     PREPARED_BATCHES: Final = 7
@@ -248,7 +260,10 @@ class Feature:
     This needs a version because batching changes the work that is counted for a command, on which replicas must agree.
     """
     CHOSEN_IDS: Final = 7
-    """An insert can record its generated id, so a node may pick an id that hashes to the document's own shard."""
+    """An insert command can store its generated id in its outcome, so that a retry reports the id that was used.
+
+    This lets a node alter a generated id so that the id hashes to the same shard as the document's shard key.
+    """
     TIMED_TOKENS: Final = 7
     """The resume token of a change stream includes the cluster time and the stream's database and collection."""
     UPSERT_ERRORS: Final = 7

@@ -230,7 +230,10 @@ The leader computes the index entries of such a step in a thread, and sends them
 INDEX_STEPS_IN_FLIGHT_MAX: Final = 3
 """The limit on index build steps in flight while no client writes. Each step can delay a new write by about 4 ms."""
 INDEX_STEPS_IN_FLIGHT_MAX_BUSY: Final = 8
-"""Maximum build steps in flight while clients write. They run in the same cycles as client writes: 3 ms in total."""
+"""The limit on index build steps in flight while clients write.
+
+The steps run in the same cycles as the clients' writes, and take 3 ms in total.
+"""
 INDEX_STEP_DOCUMENTS_MAX_BUSY: Final = 52
 INDEX_STEP_INTERVAL_MS_BUSY: Final = 3
 """Size and interval of build steps while clients write.
@@ -358,7 +361,10 @@ With many shards, a group may receive only one entry within the usual APPLY_REST
 then be a third of the time spent applying.
 """
 STALE_READS_EXPECTED_MS: Final = 10_000
-"""For this long after a stale read, a replica does not use SATURATED_APPLY_REST_MS, which would make reads staler."""
+"""For this long after a stale read, a replica does not delay applying entries by SATURATED_APPLY_REST_MS.
+
+More stale reads are likely to follow, and the delay would make them return older data.
+"""
 DIGEST_INTERVAL_ENTRIES: Final = 1024
 """Replicas compare their states each time they have applied this many entries."""
 APPLY_FETCH_KEYS: Final = 32

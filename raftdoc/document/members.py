@@ -98,7 +98,8 @@ def _build_paths_decoder(paths: tuple[Path, ...]) -> Callable[[bytes], list[Any]
 def _build_object_type(paths: Collection[Path], other_fields: dict[str, Any]) -> Any:
     fields: dict[str, Any] = {path[0]: msgspec.Raw for path in paths}
     for name in {path[0] for path in paths if len(path) > 1}:
-        # A tagged scalar looks like an object, but has no fields to select.
+        # A tagged scalar such as {"$date": ...} looks like an object, but has no fields to select. Declaring each tag
+        # as a `_NoValue` field makes decoding fail if a path leads through such a scalar.
         inner = _build_object_type([path[1:] for path in paths if path[0] == name], dict.fromkeys(TAGS, _NoValue))
         fields[name] = inner | list[inner]  # type: ignore[valid-type]  # the type is built at run time
     return TypedDict("fields", fields | other_fields, total=False)  # type: ignore[operator]  # the names vary

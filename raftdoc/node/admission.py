@@ -86,9 +86,10 @@ class Slot:
     """
 
     departure: asyncio.Future[None] | None
-    """Completes when the client disconnects, so that a queued request can be dropped.
+    """A future that completes when the client disconnects, so that the request can be dropped from the queue.
 
-    If it is None, the request is never dropped for that reason, and a peer that it is forwarded to does not queue it.
+    If the field is None, a disconnect never drops the request. If such a request is forwarded to a peer, it also skips
+    the peer's admission queue.
     """
     continues_transaction: bool = False
     """True for a transaction's later statements, and for its reruns. Only the node that received them queues them."""
@@ -106,7 +107,10 @@ class Slot:
         return self.queued_ns > 0 and not self.started_ns
 
     def on_lost_race(self) -> None:
-        """Record that a concurrent write has invalidated the request's work. Its lane may then admit fewer requests."""
+        """Record that a concurrent write has invalidated the request's work.
+
+        The concurrency limit for this kind of request may then be lowered.
+        """
         if self.queue is not None:
             self.queue.lane.on_competition()
 

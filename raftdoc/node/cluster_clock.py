@@ -23,9 +23,9 @@ from raftdoc.raft import Raft
 JUMP_FRACTION: Final = 16
 """The clock *jumps* if a peer's reading advances it by more than `election timeout / JUMP_FRACTION`.
 
-Times recorded before a jump are not trusted. A smaller lag is harmless: a leader's lease ends a tenth of an election
-timeout before a successor can be elected, which exceeds the lag. So the successor's clock is still ahead of every time
-at which the old leader served a read.
+Times recorded before a jump are not trusted. A clock that lags by less than this threshold is harmless. A leader's
+lease ends a tenth of an election timeout before a successor can be elected, and that gap is longer than the lag. So the
+successor's clock is still ahead of every time at which the old leader served a read.
 """
 NO_TERM: Final = 0
 ANY_TERM: Final = -1
@@ -67,7 +67,7 @@ class CommitRange(NamedTuple):
     first: Index
     last: Index
     since: int
-    """An upper bound on the time at which `first` was committed."""
+    """An upper bound on the cluster time at which the entry with index `first` was committed."""
 
 
 class CommitTimes:

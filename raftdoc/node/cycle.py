@@ -14,7 +14,8 @@ On a saturated node, a group delays its proposals until its previous entry is co
 its quorum is in another region. Every entry costs an append, an acknowledgement, a commit and an engine write on each
 replica, and with many groups each entry would otherwise hold only one or two commands.
 
-The groups of a heavy tenant skip the proposals and apply. They get those in a cycle that `fairness` starts for them.
+The groups of a heavy tenant, which `fairness` is throttling, skip proposing and applying in an ordinary cycle. They do
+that work in a cycle that `fairness` starts for them.
 
 No `await` stands between reading and writing replica state: the cycle is the lock.
 """
@@ -157,13 +158,14 @@ class CycleRunner:
         node.touched.update(patient)
 
     def _is_batching(self, replica: Replica) -> bool:
-        """Return whether a replica's queued commands wait for its previous entry to be committed.
+        """Return whether the replica should delay its queued commands until its previous entry is committed.
 
-        No cycle has to be scheduled for these commands: an acknowledgement, a completed log write or the next tick will
-        bring the replica into a cycle.
+        The caller need not schedule a cycle for the delayed commands. An acknowledgement, a completed log write or the
+        next tick will cause the replica to be processed again.
         """
         node = self._node
-        # While a tenant is heavy, `fairness` decides the order of the work.
+        # Don't delay commands while `fairness` is throttling a heavy tenant (`backlogs` is not empty), because
+        # `fairness` then decides the order of the work.
         return node.admission.saturated_ticks > 0 and not node.fairness.backlogs and replica.is_committing_small_entries
 
     def _propose_queued(self, replica: Replica, now_ns: int, bytes_max: int | None = None) -> None:

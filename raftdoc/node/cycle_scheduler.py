@@ -30,7 +30,10 @@ OTHER_WORK_NS_MAX: Final = 10 * NS_PER_MS
 
 
 class CycleScheduler:
-    """All durations are CPU time of the event loop's thread, which does not advance while a cycle waits for a disk."""
+    """Starts each cycle, either immediately or after the event loop's other work.
+
+    All durations are CPU time of the event loop's thread, which does not advance while a cycle waits for a disk.
+    """
 
     def __init__(
         self, run_cycle: Callable[[], bool], may_postpone: Callable[[], bool], cpu_ns: Callable[[], int]

@@ -24,9 +24,12 @@ USUAL_LIMIT: Final = 32
 Concurrent requests share log entries, frames and fsyncs. With a lower limit, each request would need more CPU time.
 """
 COMPETING_LIMIT: Final = 8
-"""The lowest limit for short requests that compete for documents or threads, and so gain nothing from concurrency."""
+"""The lowest concurrency limit for a lane whose short requests compete for the same documents or threads.
+
+Such requests gain nothing from concurrency, so their limit may fall below USUAL_LIMIT.
+"""
 COMPETING_REQUESTS: Final = 4 * USUAL_LIMIT
-"""After `Lane.on_competition`, COMPETING_LIMIT applies until this many more requests have finished."""
+"""After `Lane.on_competition`, the lane's limit may fall to COMPETING_LIMIT until this many more requests finish."""
 LIMIT_MIN: Final = 2
 SLOWDOWN_NS_MAX: Final = 50 * NS_PER_MS
 """A request is slow if it takes this much longer than the fastest one. It spans dozens of cycles and query slices."""
@@ -58,7 +61,7 @@ class Lane:
     """The mean time that recent requests were in progress."""
     patience_ns: float = PATIENCE_NS_MAX
     competing_count: int = 0
-    """The number of requests that must still finish before COMPETING_LIMIT stops applying."""
+    """The concurrency limit may fall as low as COMPETING_LIMIT until this many more requests have finished."""
 
     @property
     def is_patient(self) -> bool:

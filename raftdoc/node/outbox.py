@@ -80,7 +80,11 @@ class Outbox:
             items.append((group, message))
 
     def send(self, *, holds_small: bool = False) -> None:
-        """Pass all frames to the transport. With `holds_small`, delay heartbeats and small messages by one call."""
+        """Pass all queued frames to the transport.
+
+        With `holds_small`, send only the bulk frames. Heartbeats and small messages then stay queued until the next
+        call without that flag.
+        """
         if not holds_small:
             if self._beats:
                 beats, self._beats = self._beats, {}

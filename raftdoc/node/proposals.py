@@ -56,7 +56,10 @@ _DEADLINE_OF: Final = attrgetter("deadline_ns")
 BLOCKED_MAX: Final = PROPOSALS_WAITING_MAX // 2
 """The limit on commands that wait for locked documents. The rest of the queue is reserved for unblocked commands."""
 FOLLOWED_COMMIT_BYTES_MAX: Final = 32 * 1024
-"""Blocked commands follow only a commit up to this size into the log. Decoding a larger one would delay the cycle."""
+"""The size limit for a commit that the commands blocked by its locks may directly follow into the log.
+
+Recognising a commit requires decoding it, and decoding a larger command would delay the cycle.
+"""
 
 
 class QueuedCommandInfo(NamedTuple):
@@ -164,8 +167,8 @@ class ProposalQueue:
         whole.
         """
         large = [proposal for proposal in self.queued if self._is_large(proposal.command)]
-        # Move the commands that wait for a locked document to the end. Otherwise they could use up the byte budget, or
-        # be sent first, and so hold up the lock owner's command, for which they are waiting.
+        # Sort the commands that wait for a locked document to the end. Otherwise they could use up the byte budget or
+        # be sent first. Either would delay the lock owner's command, which is the command that they are waiting for.
         large.sort(key=attrgetter("is_blocked"))
         for proposal, byte_count in zip(large, accumulate([len(each.command) for each in large]), strict=True):
             if byte_count > LARGE_WAITING_BYTES_MAX:
@@ -249,8 +252,9 @@ class ProposalQueue:
     ) -> tuple[list[Proposal], list[Proposal]]:
         """Split `blocked` into the proposals that wait only for commits in `taken`, and those that must keep waiting.
 
-        The first kind can go into the log right after these commits. If they waited until the locks are released, they
-        would need a log entry of their own, and the next lock owner would have to wait for that entry.
+        `taken` has the proposals that are about to enter the log. A proposal that waits only for these commits can
+        enter the log right after them. If it waited until the locks are released, it would need a log entry of its own,
+        and the next lock owner would have to wait for that entry.
         """
         short = [each for each in taken if each.ticket and len(each.command) <= FOLLOWED_COMMIT_BYTES_MAX]
         committing = {each.ticket for each in short if each.read_footprint().is_commit}
@@ -360,7 +364,8 @@ class ProposalQueue:
     def find_writes_ahead(self, documents: set[DocumentKey], ticket: str) -> list[Footprint]:
         """Return the pending writes to `documents` that a newly granted lock does not block.
 
-        These are already in the log, or were waiting before the lock was granted. `ticket` identifies the lock's owner.
+        A write is not blocked if it is already in the log, or was already waiting before the lock was granted. `ticket`
+        identifies the lock's owner.
         """
         ahead = [proposal for batch in self.in_flight for proposal in batch.proposals]
         ahead += [

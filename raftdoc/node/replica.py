@@ -119,7 +119,7 @@ class Replica:
     rests_until_ns: int = 0
     """After catching up, the replica batches new entries until this time, unless a request is waiting."""
     stays_fresh_until_ns: int = 0
-    """Stale reads are expected until this time, so the replica does not apply less often even on a saturated node."""
+    """Until this time, the replica expects stale reads, so it does not delay apply by SATURATED_APPLY_REST_MS."""
     is_busy: bool = False
     """True if the engine rejected the last apply. The next tick retries."""
     is_working_out: bool = False

@@ -53,11 +53,12 @@ class StalenessTracker:
         self._lost_ahead_ms: dict[NodeId, int] = {}
         """The last values of `_wall_ahead_ms` for the peers whose link broke, in the order in which the links broke."""
         self._compared_ahead_ms: dict[NodeId, int] = {}
-        """The offsets of the clocks that the local one is compared with."""
+        """The values of `_wall_ahead_ms` for the peers whose wall clocks the local wall clock is compared with."""
         self._middle_ms: tuple[int, int] | None = None
-        """The range in which the median of these and the local offset lies, or None with fewer than two other clocks.
+        """The two middle values of `_compared_ahead_ms`, or None if it has fewer than two values.
 
-        Derived, because every request needs it.
+        Clamping the local clock's offset to this range gives the median offset of all the clocks. The range is cached
+        because every request needs it.
         """
         self._raw_ahead_ms: dict[NodeId, int] = {}
         """Each connected or lost peer's wall clock offset from the raw clock.

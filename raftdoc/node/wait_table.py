@@ -10,10 +10,10 @@ holds that existed when it arrived have ended, or their owners' commits enter th
 command. A hold does not block its owner's commands either, which carry the hold's *ticket*, a string that identifies
 the owner. The ticket never enters the log.
 
-A writer locks a whole collection if other writes keep invalidating its search. Such a hold does not wait for open
-transactions, which may last a minute. Their further writes and their commits wait for the hold, unless it has
-`admits_open` set. Commands that expire documents or evict them from a capped collection list no ids, so only a hold on
-the whole collection delays them.
+A writer locks a whole collection if other writes keep invalidating its search for the documents to write. Such a hold
+does not wait for open transactions, which may last a minute. Instead, the further writes and the commits of those
+transactions wait for the hold, unless the hold has `admits_open` set. Commands that expire documents or evict them from
+a capped collection list no ids, so only a hold on the whole collection delays them.
 
 This module has no timers. `raftdoc.database.waits` enforces the time limits, and explains which writers take holds.
 """
@@ -48,7 +48,7 @@ SESSION_TICKET_PREFIX: Final = "/"
 HTTP clients cannot imitate it, because their tickets cannot contain this character.
 """
 WAITER_TICKET: Final = "?"
-"""The ticket (lock owner id) of a command that has no locks, and is being resent after waiting for a lock."""
+"""The ticket (lock owner id) for a command that is resent after waiting for a lock, if its writer has no ticket."""
 HELD_DETAIL: Final = "an open transaction or another writer holds the document"
 
 
@@ -120,7 +120,8 @@ class Hold:
     blocks_locks: bool = False
     """Whether this lock also blocks a two-phase PREPARE that only validates reads of the documents.
 
-    A transaction sets this only when it commits. Until then it may send such a PREPARE itself, to validate its reads.
+    The flag is set only once the lock's owner proposes its commit. Until then, the owner may itself send such a
+    PREPARE, to validate its reads.
     """
     admits_open: bool = False
     """Whether an open transaction that has already written something may ignore this lock, to continue and commit.
@@ -189,8 +190,9 @@ class Hold:
         return self.is_granted and ticket != self.ticket and ticket not in self.yields_to
 
     def delays_command(self, ticket: str) -> bool:
-        # The lock of one open transaction never blocks the commit of another. If both have locked the same document,
-        # which can happen after a wait table is lost with its leader, they would otherwise deadlock.
+        # The lock of one open transaction never blocks the commit of another open transaction. Two transactions can
+        # hold a lock on the same document if a leader change has lost the wait table. They would then deadlock if each
+        # blocked the other's commit.
         is_admitted = (self.is_open or self.admits_open) and ticket.startswith(SESSION_TICKET_PREFIX)
         return not is_admitted and self.delays(ticket)
 
@@ -206,9 +208,9 @@ class WaitTable:
         self.lines: dict[DocumentKey, list[Hold]] = {}
         """The queue of locks on each document: first the granted ones, and then the waiting ones, oldest first."""
         self.leases: dict[Hold, set[str]] = {}
-        """All locks except those of open transactions, each with the collections in which it has documents.
+        """All locks except those of open transactions, each mapped to the collections in which it locks documents.
 
-        These are the locks for which a lock on a whole collection has to wait.
+        A lock on a whole collection has to wait only for the locks in this dict.
         """
 
     def add(self, hold: Hold, documents: Sequence[DocumentKey]) -> None:
@@ -248,7 +250,7 @@ class WaitTable:
             any(hold.grant_if_first() for hold in self._find_candidates(document))
 
     def _find_candidates(self, document: DocumentKey) -> Iterable[Hold]:
-        """Return the waiting locks on a document, except those that its present holder is sure to block."""
+        """Return the waiting locks on a document, except those that the document's granted lock is sure to block."""
         line = self.lines.get(document, ())
         if not line or not line[0].is_granted or line[0].admits_open:
             return (hold for hold in line if not hold.is_granted)
@@ -266,8 +268,9 @@ class WaitTable:
             if len(self.lines.get((collection, key), ())) > 1:
                 yield from self._find_front((collection, key), before)
             if key[0] and (collection, b"") in self.lines:
-                # An open transaction waits for a lock on the whole collection only if that lock is already granted.
-                # Overtaking a waiting collection lock cannot starve that lock, which never waits for open transactions.
+                # An open transaction waits for a lock on the whole collection only if that lock is already granted. The
+                # transaction may overtake a collection lock that is still waiting. This cannot starve the collection
+                # lock, because collection locks never wait for open transactions.
                 yield from self._find_front((collection, b""), () if hold.is_open else before)
 
     def _find_front(self, document: DocumentKey, before: Age) -> Iterator[Hold]:
@@ -294,8 +297,9 @@ class WaitTable:
     def on_holder_command(self, ticket: str, blockers: Sequence[Hold]) -> None:
         """Update the locks of the writer with `ticket`, which has just proposed a command.
 
-        From now on they also block a PREPARE that only reads. If `blockers` make the command wait, their owners may
-        ignore this writer's locks, to avoid a deadlock.
+        From now on, the writer's locks also block a PREPARE that only validates reads. `blockers` are the locks of
+        other writers for which the command has to wait. To avoid a deadlock, those writers may now ignore this writer's
+        locks.
         """
         for hold in [each for each in self.leases if each.ticket == ticket and each.is_granted]:
             hold.blocks_locks = True

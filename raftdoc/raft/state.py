@@ -20,10 +20,10 @@ from raftdoc.raft.snapshots import LogReset, SnapshotMeta
 APPLY_BYTES_MAX = 1 << 20
 """The most payload bytes that one Ready hands out to be applied. At most two such batches are outstanding."""
 APPENDED_BYTES_MAX = 128 * 1024
-"""While a batch of committed entries waits to be applied, up to this many more bytes count as the same batch.
+"""Newly committed entries are added to the batch that is still waiting to be applied, up to this many bytes.
 
-Only two batches may be outstanding. Without this allowance, a follower that delays apply in order to collect entries
-would get only two small batches.
+Only two batches may be outstanding. A follower may delay apply in order to collect more entries. If each addition
+counted as a new batch, that follower could collect only two small batches.
 """
 STEP_DOWN_BACKOFF_TIMEOUTS = 3
 """The extra election timeouts that a leader waits after stepping down for lack of a quorum. The other nodes need two to

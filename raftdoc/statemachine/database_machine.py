@@ -422,8 +422,8 @@ class DatabaseMachine:
     def open_reader(self, *, is_deferred: bool = False) -> DatabaseReader:
         """Return a snapshot of the current state for queries. The caller must close it.
 
-        `is_deferred` makes the snapshot cheaper. The caller must then close or `pin` the reader before its next
-        `await`.
+        With `is_deferred`, the reader is cheaper to open, but is valid only until the next write. The caller must then
+        close or `pin` the reader before the caller's next `await`.
 
         Raises:
             NotFound: the database is closed.
@@ -510,10 +510,11 @@ class DatabaseMachine:
         return count_bytes(state.collections.values()) if state.counted_bytes is None else state.counted_bytes
 
     def find_constraints(self, name: str, shard_key: str | None = None) -> IndexSummary | None:
-        """Return a collection's index summary, if only its `covered_fields` can cause a document to be rejected.
+        """Return a collection's index summary, if only the indexed fields can cause a document to be rejected.
 
-        Return None if other fields also affect whether the collection accepts a document. The shard key is such a
-        field, unless the caller passes it as `shard_key`, and thereby guarantees that the write does not change it.
+        The summary lists these fields in `covered_fields`. Return None if other fields also affect whether the
+        collection accepts a document. The shard key counts as such a field, unless the caller passes it as `shard_key`.
+        By passing it, the caller guarantees that the write does not change the shard key.
         """
         collection = self._state.collections.get(name)
         if collection is None or collection.rules is not None or collection.is_view or collection.is_capped:

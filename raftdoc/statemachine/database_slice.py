@@ -76,9 +76,10 @@ RECREATED_META_NAME: Final = "begun_anew"
 DROPPED_CHANGES_PREFIX: Final = DROPPED_PREFIX + "changes/"
 DROPPED_ARCHIVE_PREFIX: Final = DROPPED_PREFIX + "archive/"
 VERSIONS_MARK: Final = "+"
-"""The name suffix of a META record that schedules changes for deletion, if these changes may have VERSION keys.
+"""A suffix for the name of a META record that schedules a range of the change log for deletion.
 
-VERSION keys index the changes by document, and must be deleted together with the changes.
+The suffix means that the changes in the range may have VERSION keys. Those keys index the changes by document, and must
+be deleted together with the changes.
 """
 REPLACED_MARK: Final = ">"
 """Follows the name of dropped documents that feeds still need: see `changes.replacements`."""
@@ -425,8 +426,8 @@ class DatabaseSlice(Record, eq=False):
         staged, before = self.staged, self.hold
         if before is not None:
             last = entry_end_position(staged.index) if self.log is None else self.log.first
-            # The range can include trimmed changes that have not been deleted yet. They may date from a time when
-            # history was on, so assume that they have VERSION keys.
+            # The range to drop can include changes that the log has trimmed but not deleted yet. History may have been
+            # on when they were written, so assume that they have entries in the history index (VERSION keys).
             self._drop_changes(before.first, last if hold is None else min(last, hold.first), has_versions=True)
         if hold is None:
             staged.progress.held_bytes = 0

@@ -191,8 +191,8 @@ class DatabaseState:
         if target.participation.stage == SplitStage.RETIRED and self.collections:
             self._hide_collections()
         if self.service is not None:
-            # A step of a split replaces `participation`, and can move documents without adding undo records. The undo
-            # log would then be incomplete, so pass None to reset it.
+            # A step of a split can move documents without adding undo records, which would leave the undo log
+            # incomplete. Such a step replaces `participation`. In that case, pass None to reset the undo log.
             records = target.undo if target.participation is self.participation else None
             self.undo_log.append(self.progress.applied_index, records, target.staged.prepared)
         self.participation = target.participation

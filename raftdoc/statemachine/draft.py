@@ -162,7 +162,7 @@ class Draft:
     def restore(self, documents: OldDocuments) -> bool:
         """Put old versions of documents, taken from the undo log, into the draft.
 
-        Always return True, so that `restore_inline` can tell a finished call from an abandoned one.
+        Always return True. `restore_inline` gets None instead if it aborts the call for taking too long.
         """
         restore_documents(self._target, documents)
         return True
@@ -271,7 +271,7 @@ class Draft:
             self.apply_command(finish(id, is_committed=True))
 
     def is_renaming_to(self, names: Iterable[str]) -> bool:
-        """Return whether a collection has got one of these names in this shard, but perhaps not in all shards."""
+        """Return whether a rename to one of `names` is applied in this shard, but perhaps not yet in all shards."""
         role = self._target.service
         return role is not None and any(map(role.is_renaming_to, names))
 

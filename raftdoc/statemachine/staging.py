@@ -117,7 +117,10 @@ class MachineProgress(Record):
     session_count: int = 0
     """How many of the `kept_count` records are in the DEDUP_SESSION queue."""
     held_bytes: int = 0
-    """The size of all changes that the present `Hold` has retained, including those that have expired since."""
+    """The total size of the changes that the current `Hold` has retained for undoing migrations.
+
+    It includes the changes that have expired since.
+    """
 
     def copy(self) -> MachineProgress:
         return self._replace()
@@ -462,7 +465,7 @@ def digest_of(key: bytes, value: bytes) -> int:
 
 
 def digest_of_all(keys: Iterable[bytes], values: Iterable[bytes], prefix: bytes = b"") -> int:
-    """Return the sum of `digest_of` over pairs. If `prefix` is given, the keys are stored after it."""
+    """Return the sum of `digest_of(prefix + key, value)` over the pairs of `keys` and `values`."""
     hashed = map(add, repeat(prefix[KEY_SCOPE_BYTES:]), keys) if prefix else [key[KEY_SCOPE_BYTES:] for key in keys]
     return sum(map(xxh3_128_intdigest, map(add, hashed, values)))
 
@@ -482,7 +485,8 @@ def encode_progress(progress: MachineProgress) -> bytes:
             progress.answer_count,
             progress.answer_bytes,
         )
-    # Omit trailing sets of counters that are all zero. If a set is stored, all sets before it must be stored too.
+    # The optional counters are stored in sets, in a fixed order. Omit the trailing sets whose counters are all zero. If
+    # a set is stored, all sets before it must be stored too.
     has_sessions = progress.session_count or progress.held_bytes
     has_transactions = progress.prepared_count or progress.decision_count or progress.ended_count or has_sessions
     if progress.change_position or has_transactions:

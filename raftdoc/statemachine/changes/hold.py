@@ -23,11 +23,14 @@ from raftdoc.storage.keyspace import GroupKeys
 
 HOLD_META_NAME: Final = "hold"
 PERIOD_MS: Final = CHANGES_HOLD_MS // 32
-"""Migrations that run within about this time of each other expire together, which keeps `Hold.periods` short."""
-DATA_SIZE_FACTOR: Final = 4
-"""The size limit for held changes is CHANGES_BYTES_MAX plus this multiple of the data size.
+"""Migrations that run within about this time of each other share one entry of `Hold.periods`, to keep it short.
 
-A migration of all documents logs each one twice, as the old and the new version, and so does its undo.
+Their retained changes then expire together.
+"""
+DATA_SIZE_FACTOR: Final = 4
+"""The changes retained for undoing migrations may take CHANGES_BYTES_MAX plus this multiple of the data size.
+
+A migration of all documents logs two versions of each document, the old and the new. Undoing it logs two more.
 """
 
 
@@ -47,8 +50,10 @@ class Hold(NamedTuple):
     since_ms: int
     """The log time since which the changes of migrations have been retained without a gap."""
     periods: tuple[tuple[int, int, int], ...]
-    """The periods, oldest first: the change log position at which each begins, the time at which its changes expire,
-    and `MachineProgress.held_bytes` at its beginning. A period covers the log up to the next period's position.
+    """The periods into which the retained changes are divided, oldest first.
+
+    Each period is (change log position at its start, time at which its changes expire, `MachineProgress.held_bytes` at
+    its start). A period covers the log up to the next period's position.
     """
     bytes_max: int = 0
     """The size limit for the held changes of all periods together."""

@@ -65,8 +65,8 @@ RENAME_COLLECTION: Final = 10
 FOLLOW: Final = 11
 """A marker that makes feeds report this shard's later changes only after a given log index of another shard.
 
-It keeps the changes of an id in order when the id passes between the two shards. The marker's `revision` is that index
-times SHARD_NUMBERS, plus the number of the other shard.
+When a document id moves from that shard to this one, the marker keeps the id's changes in order. The marker's
+`revision` field is `log index * SHARD_NUMBERS + number of the other shard`.
 """
 SHARD_NUMBERS: Final = 1 << 8
 OPERATIONS: Final = (
@@ -92,7 +92,10 @@ FOR_DATABASE_FEEDS: Final = 64
 _FEED_FLAGS: Final = FOR_COLLECTION_FEEDS | FOR_DATABASE_FEEDS
 _NAME_OPERATIONS: Final = DROP_COLLECTION, RENAME_COLLECTION
 NAME_CHANGES: Final = 0, b""
-"""History indexes changes by (collection id, id key). Drops and renames use this pair, which no document has."""
+"""The (collection id, id key) pair under which the history index lists the drops and renames of collections.
+
+No document has this pair.
+"""
 VERSION_KEYS_PER_STEP: Final = 128
 TRANSACTION_ID_BYTES: Final = 16
 TIME_BYTES: Final = 8
@@ -121,7 +124,10 @@ class MoveRole(IntEnum):
     REMOVED = 1
     """The deletion from the old shard, which follows the transaction's writes. Feeds do not report it."""
     ARRIVES = 2
-    """A write as the new shard logs it. For the first of them, the old document is the one from the old shard."""
+    """One of the transaction's writes to the document, as logged by the new shard.
+
+    The first such write has the old shard's version of the document as its old document.
+    """
 
 
 class MoveTag(NamedTuple):
@@ -169,8 +175,8 @@ class LoggedChange(NamedTuple):
     author: Sequence[Any] | None = None
     """The user and label of the write, as the fields of an `Author`.
 
-    None if history is off and the change is not held. Empty if the transaction was prepared before history was turned
-    on.
+    None if history is off and the change is not retained for undoing a migration. Empty if the transaction was prepared
+    before history was turned on.
     """
     atomic_command: int | None = None
     """The number of the change's command in its Raft entry. None if the command is not atomic, or `author` is None."""

@@ -3,9 +3,11 @@
 The wanted version of a document is the old document in its first change after that time. Every group dates a
 cross-shard transaction at its commit time, so either all groups include the transaction or none does. While history is
 on, log times are advanced so that a commit is no earlier than any shard's PREPARE, and no later than any shard's
-FINISH. The times of one document's changes therefore never decrease. If a shard applied a FINISH before history was on,
-its history starts no earlier than that transaction's commit. If the groups' log times are too far apart to be advanced,
-the times between them cannot be read (`ChangeLog.unordered_ms`).
+FINISH. The times of one document's changes therefore never decrease.
+
+There are two special cases. If a shard applied a FINISH before history was on, the shard's history starts no earlier
+than that transaction's commit. If one group's log time is too far behind another's to be advanced, reads at the times
+between the two are rejected (`ChangeLog.unordered_ms`).
 
 Times are operation times. The times of different groups are comparable only to the millisecond, so a read of a sharded
 database must use the last operation time of a millisecond.
@@ -31,7 +33,10 @@ from raftdoc.statemachine.operation_time import operation_time
 from raftdoc.statemachine.shards.service import Distribution
 
 CHANGES_PER_STEP: Final = 32
-"""How many changes are decoded between two pauses. That takes about as long as one batch of the history index scan."""
+"""The number of changes that are decoded before the generator yields, so that the caller can pause.
+
+Decoding this many takes about as long as scanning one batch of the history index.
+"""
 PAGE_DOCUMENTS: Final = 2000
 PAGE_BYTES: Final = MIB
 """The size limits of a page. The page ends with the document that reaches either limit."""
@@ -85,10 +90,10 @@ class PastChanges:
     def read_page(
         self, name: str, wanted: WantedCollection, after_id: bytes, distribution: Distribution, span: HashRange
     ) -> Generator[OldPage | None]:
-        """Yield a page of the old versions of changed documents, for a shard that a later split has created.
+        """Yield a page of the old versions of changed documents, on behalf of a shard that did not exist at that time.
 
-        `span` is that shard's hash range. A version outside it is reported as None. The generator also yields None at
-        each pause.
+        A later split created that shard, and `span` is its hash range. An old version whose hash is outside the range
+        is reported as None. Between the steps of the work, the generator yields None so that the caller can pause.
 
         Raises:
             Compacted: the collection was dropped or renamed since, or an old document has no valid shard key.
@@ -140,7 +145,10 @@ class PastChanges:
         return found and OldDocument(None if found.is_arrival else found.old, found.order)
 
     def _find_last_position(self) -> int:
-        """Return the position of the last change that was logged by `self._time`, and so was also committed by then."""
+        """Return the position of the last change that was logged at or before `self._time`.
+
+        A change commits no later than it is logged, so all changes up to that position were also committed by then.
+        """
 
         def precedes_later_change(position: int) -> bool:
             change = self._view.first_after(position)

@@ -34,8 +34,9 @@ def rename_over(target: DatabaseSlice, collection: Collection, name: str) -> Non
     """Rename a collection, and drop the one that has the new name."""
     old, level = target.collection(name), target.staged.progress.feature_level
     is_switch = is_temporary_staging(collection.name) and level >= Feature.ATOMIC_OUTPUTS
-    # Safety: if the replaced collection has a shard key, its feeds get a drop and a rename instead of one change per
-    # document. An id may be in different shards before and after, so its `delete` could arrive after its `insert`.
+    # Safety: for a collection with a shard key, the feeds of the replaced collection get a drop and a rename instead of
+    # one change per document. The old and the new document with the same id may be in different shards, so a feed could
+    # otherwise receive the id's `delete` after its `insert`.
     is_switch &= target.service is None or collection.bindings is None
     feeds = FOR_DATABASE_FEEDS if is_switch and target.writer is not None and target.log is not None else 0
     if old is not None:

@@ -38,10 +38,10 @@ CHANGES_META_NAME: Final = "changes"
 DISCARDED_META_NAME: Final = "changes_discarded"
 """The name of the META record with the position up to which the changes recorded for transactions were discarded."""
 EARLY_COMMIT_META_NAME: Final = "early_commit"
-"""The name of the META record with a lower bound for the start of this shard's history.
+"""The name of the META record that stores a lower bound for the time at which this shard's history can start.
 
 While history is off, a shard may apply a cross-shard transaction whose commit time is ahead of the shard's log time.
-The record has the latest of these commit times.
+The record stores the latest such commit time. History lacks these transactions, so it cannot start any earlier.
 """
 
 SEGMENT_COUNT: Final = 32
@@ -95,9 +95,10 @@ class ChangeLog(NamedTuple):
     late: tuple[tuple[int, int], ...] = ()
     """With history: (commit time, log time) pairs for cross-shard commits that this shard logged unusually late."""
     unordered_ms: tuple[int, ...] = ()
-    """With history: the first and last time of a range in which past reads are rejected, or empty.
+    """The first and last time of a range in which reads of the past are rejected, or empty. Set only with history.
 
-    A cross-shard transaction's groups had log times this far apart, so they disagree on when it happened.
+    The range arises when the log times of a cross-shard transaction's groups are too far apart to be aligned. The
+    groups then disagree on when, within the range, the transaction happened.
     """
 
     @property

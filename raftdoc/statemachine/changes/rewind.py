@@ -84,8 +84,8 @@ def select_old_documents(
             elif old != REMOVED or name not in created:
                 raise _build_compacted_error(index, f"the collection {name} was dropped or renamed since the snapshot")
             continue
-        # Don't undo the writes of the `kept` transactions. They had locked their documents before the snapshot, so no
-        # write that must be undone can precede theirs.
+        # Don't undo the writes of the `kept` transactions. These transactions locked their documents before the
+        # snapshot. So no other write to those documents lies between the snapshot and a kept write.
         if ((keys := wanted[name]) is None or id_key in keys) and transaction_of(record) not in kept:
             found[name, id_key] = OldDocument(old and old[DOCUMENT_HEADER.size :], number)
     return found

@@ -20,15 +20,18 @@ from raftdoc.statemachine.operation_time import (
 FINISH_LAG_MS: Final = 1000
 """A shard normally logs its part of a cross-shard transaction within this time of the commit."""
 LATE_COMMITS_MAX: Final = 16
-"""The limit on the late commits that a change log records separately.
+"""The limit on the entries of `ChangeLog.late`, which lists the cross-shard commits that a shard logged late.
 
-Beyond it, neighboring commits are merged into one time range. A feed that ends at a given time must then read further
-to find all commits before that time.
+Beyond the limit, neighboring entries are merged into one time range. A feed that ends at a given time must then read
+further in the log to find all commits before that time.
 """
 
 
 def record_commit(log: ChangeLog, commit_ms: int, time_ms: int) -> ChangeLog:
-    """Return `log`, adding to `log.late` if a commit from `commit_ms` is logged unusually late, at `time_ms`."""
+    """Return `log`, with an entry added to `log.late` if this shard has logged a cross-shard commit unusually late.
+
+    `commit_ms` is the commit time, and `time_ms` is the log time at which this shard logs the transaction's writes.
+    """
     if time_ms <= find_logged_ms(log, commit_ms):
         return log
     # The new pair gets FINISH_LAG_MS as a margin, so that it also covers other commits delayed by the same outage.
@@ -79,8 +82,9 @@ class ChangeTimeline(NamedTuple):
         `skew_ms` earlier. Raises the same errors as `index_at_time`.
         """
         if time == self.now:
-            # Entries are searched by the time of their first change. The log time can rise within an entry, so `now`
-            # may be later than that. Use the time of the last entry's first change instead.
+            # The search below identifies a log entry by the time of its first change. But the log time can advance
+            # within an entry, so `now` may be later than the last entry's first change. Search for the time of that
+            # change instead.
             time = self._next_change_time(self.view.applied_index - 1) or time
         earliest = first_operation_time_at(max(0, operation_time_to_ms(time) - skew_ms))
         return self._last_index_before(time if self._is_own_entry_time(time) else earliest)

@@ -73,7 +73,8 @@ def run_with_claim_ledger(
             ledger.owner_hashes[collection.name] = target.service.span.lo
         for index in list_local_indexes(staged, collection):
             assert index.claims is not None, index.definition.name
-            # An index build does not wait for prepared transactions here. It checks their documents when it finishes.
+            # An index build (BUILD_INDEX) does not wait for prepared transactions that will store the same key. The
+            # build checks the documents of prepared transactions when it finishes.
             check = partial(check_new_keys, target, collection.name, index, waits=command.op != Op.BUILD_INDEX)
             ledger.local_checks[collection.id, index.claims.id] = check
     savepoint = None if is_eager else target.savepoint()

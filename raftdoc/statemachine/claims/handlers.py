@@ -144,8 +144,9 @@ def _document_claim_keys(
     now = compute_claim_keys(stored and stored[DOCUMENT_HEADER.size :])
     lock = lock_of(staged, (collection.name, id_key)) if staged.progress.prepared_count else None
     if lock is not None and lock.operation == DEPART:
-        # Safety: the document is moving to another shard, and the key reservations do not name that shard yet. So
-        # report both its old and its new keys as depending on the transaction's outcome.
+        # Safety: the document is moving to another shard, and the reservations of its keys do not name that shard yet.
+        # So report all its old and new keys as present now and absent after the commit. The caller then treats each key
+        # as in doubt until the transaction is decided.
         record = staged.get(staged.keys.transaction_key(KeyKind.PREPARED, lock.holders[0])) or b""
         staged.work_bytes += len(record)
         writes = [each for each in decode_prepared(record).earlier if each[2:4] == (collection.name, id_key)]

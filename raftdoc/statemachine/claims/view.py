@@ -88,7 +88,10 @@ class ClaimsView(NamedTuple):
         return self._read_claim(collection, *found)
 
     def read_again(self, name: str, claim: ValueClaim) -> ValueClaim | None:
-        """Return this shard's version of another shard's claim, or None if the claim's index is not usable here."""
+        """Return this shard's record for the same index and key as `claim`, which was read from another shard.
+
+        Return None if the index is not usable in this shard.
+        """
         collection = self.collections.get(name)
         if collection is not None and collection.id == claim.collection_id:
             for index in collection.indexes:

@@ -1,8 +1,8 @@
 """The author of a command, which a database with history stores with each change.
 
-A database needs authors only if it keeps history or holds the changes of migrations, and a node may not know yet that
-it does. So apply rejects a command without an author as UNATTRIBUTED, and the router resends it with one: see
-`routing.authors`.
+A database needs authors only if it keeps history or retains the changes of migrations. The node that sends a command
+may not know yet that the database needs them. So in such a database, apply rejects a command without an author as
+UNATTRIBUTED, and the router resends the command with its author: see `routing.authors`.
 """
 
 from __future__ import annotations
@@ -25,9 +25,12 @@ class Author(NamedTuple):
     """A free-form string that the caller has chosen."""
     is_expiry: bool = False
     is_per_document: bool = False
-    """True if the write is a transaction only for internal reasons. History then treats each change as one write."""
+    """True if the write runs as a transaction although the caller did not ask for atomicity.
+
+    History then shows each document's change as a separate write.
+    """
     is_held: bool = False
-    """True if the write belongs to a migration or its undo, and is retained for that: see `changes.hold`."""
+    """True if the write belongs to a migration or its undo, so its changes must be retained: see `changes.hold`."""
 
 
 EXPIRY_AUTHOR: Final = Author(is_expiry=True)

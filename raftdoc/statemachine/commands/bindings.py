@@ -26,7 +26,10 @@ class Permit(NamedTuple):
     ballot: int = 0
     home: int = 0
     seen: int = 0
-    """For a write by id alone, the home's revision when it read the binding. 0 if the write names the shard key."""
+    """The revision of `home`, the shard that stores the binding, at the time when the binding was read.
+
+    Set only for a write by id alone. 0 if the write names the shard key.
+    """
     target: int | None = None
     """A shard key hash that identifies the shard to which the document may move."""
 
@@ -38,21 +41,24 @@ class Binding(NamedTuple):
     """
 
     place: int
-    """A shard key hash that identifies the shard. The document's own hash may differ, within the same shard."""
+    """A shard key hash that identifies the document's shard.
+
+    The document's current shard key value may have a different hash, which belongs to the same shard.
+    """
     ballot: int = 0
     """The binding's version: the home shard's revision when that shard last issued or renewed the binding."""
     target: int | None = None
     """A shard key hash that identifies the shard to which the document is moving, or has just moved."""
     formers: Sequence[Sequence[int]] = ()
-    """The shards that the id was bound to earlier, each as (shard key hash, log time when it gave up the id)."""
+    """The shards that the id was bound to earlier, each as (shard key hash, log time when the id left that shard)."""
     vacant_ms: int = 0
     """The log time at which the document was confirmed to be absent. 0 if the binding has been renewed since."""
     home: int = 0
     """The shard that stores the binding, or 0 below cluster version 7. Set only in responses."""
     seen: int = 0
-    """The revision of `home` when it read the binding. Set only in responses.
+    """The revision of the shard `home` at the time when this binding was read. Set only in responses.
 
-    It is greater than `ballot`, and no greater than the ballot of any later version of the binding.
+    This revision is greater than `ballot`, and no greater than the ballot of any later version of the binding.
     """
 
     def to_permit(self, *, is_by_id: bool = False) -> Permit | int:
@@ -106,8 +112,8 @@ def wrap_with_routes(command: bytes, routes: Sequence[Route]) -> bytes:
 def bind(collection: str, shard_key: str, places: Places) -> bytes:
     """Record which shard is to store each id. `places` maps each id key to a shard key hash, which selects the shard.
 
-    An existing binding is never redirected. It is renewed, unless `places` has a different hash or the document is
-    moving.
+    This command never points an existing binding to another shard. It only gives the binding a new version (ballot).
+    Even that is skipped if `places` has a different hash for the id, or if the document is moving.
 
     Outcome: ok, data = [collection id, [the binding of each id, or nil]]; moved; locked.
     """
@@ -140,7 +146,8 @@ class RevocationResult(NamedTuple):
 def rebind(route: Route, changes: Sequence[tuple[bytes, int, Binding | None]], horizon_ms: int = 0) -> bytes:
     """Replace or remove id bindings by compare-and-set. Each change is (id key, expected version, binding or None).
 
-    The shard also starts to treat unknown idempotency keys from before `horizon_ms` as possibly used and evicted.
+    From then on, the shard also rejects an idempotency key that is older than `horizon_ms` and has no record, because
+    the key may have been used and its record evicted.
 
     Outcome: as for `bind`, with nil for a binding that was removed or had another version.
     """

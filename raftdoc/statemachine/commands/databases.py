@@ -66,7 +66,10 @@ def set_changes(
 
 
 def end_name(database: str, renamed_ms: int) -> bytes:
-    """Mark the changes so far as written under this name of the database: see `changes.former_names`. Outcome: ok."""
+    """Record in the change log that all changes so far were written while the database had the name `database`.
+
+    See `changes.former_names`. Outcome: ok.
+    """
     action = int(ChangesAction.END_NAME)
     return encode(Op.SET_CHANGES, None, action, None, None, None, database, renamed_ms, needs=Feature.HISTORY)
 

@@ -215,8 +215,9 @@ class Op(IntEnum):
     )
     """`results` has the result of each write of the request, or nil for a write of the primary shard.
 
-    If all shards have voted to commit, `refusal` is nil or, with history, the log time of the latest vote. The time
-    reuses that field because one more element would lengthen the msgpack array header, and shift the fixed offsets.
+    If all shards have voted to commit, there is no error to put in `refusal`. That field is then nil, or with history
+    it holds the log time of the latest vote. The time has no field of its own, because one more element would lengthen
+    the msgpack array header, and so shift the fields that are read at fixed offsets.
     """
     DECIDE_GROUP = OpSpec(
         24,
@@ -437,7 +438,10 @@ WRAPPING_OPS: Final = frozenset(
 )
 """Ops that wrap an encoded command in their `inner` field, and repeat that command's `request` field."""
 ATTRIBUTED_OPS: Final = WRITING_OPS | SCHEMA_CHANGE_OPS | {Op.FENCED.number}
-"""The ops that must be wrapped in AUTHORED, which names their author, if the group keeps history or has a `Hold`."""
+"""The ops that must be wrapped in AUTHORED, which names their author, in a group that records authors.
+
+A group records authors if it keeps history, or retains the changes of migrations (`Hold`).
+"""
 OWN_ENTRY_OPS: Final = _ops_with(OpTrait.OWN_ENTRY)
 
 _COMMAND_CLASSES: Final[Mapping[int, Any]] = {

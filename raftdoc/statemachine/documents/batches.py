@@ -209,8 +209,8 @@ def _log_writes(target: DatabaseSlice, collection: Collection, writes: Iterable[
 def _can_batch(target: DatabaseSlice, collection: Collection, count: int) -> bool:
     if collection.is_capped or collection.is_view:
         return False
-    # A `ledger` tracks the keys of unique indexes that span shards. Don't batch a command that has one while it is
-    # being prepared for a two-phase commit, because its vote must report the unique keys of each step separately.
+    # A `ledger` tracks the keys of unique indexes that span shards. Don't batch a command that has a ledger and is
+    # being prepared for a two-phase commit. The shard's vote must report the unique keys of each step separately.
     may_prepare = target.ledger is None and target.staged.progress.feature_level >= Feature.PREPARED_BATCHES
     if target.written is not None and not may_prepare:
         return False

@@ -49,7 +49,8 @@ SIZE_GUARD: Final = "$bytes"
 """The name of the guard that holds `WriteGuards.document_bytes_max`. No collection has a `$` in its name."""
 TIME_GUARD: Final = "$now"
 """The name of the guard that carries the command's `$$NOW` times (`WriteGuards.times_ms`) instead of a row filter.
-Below `Feature.STATEMENT_TIMES`, it carries a single time.
+
+At cluster versions below `Feature.STATEMENT_TIMES`, the guard carries only one time.
 """
 RULES_GUARD_PREFIX: Final = "$rules "
 """Followed by the name of a collection, the name of the guard that holds its `RulesGuard`."""

@@ -8,9 +8,9 @@ sorted write takes a document because no other match precedes it. The search is 
 - no document in the searched key ranges was written since and matches the search's condition. Deletions cannot add a
   match, and the write's own step checks the document that was found.
 
-Both tests read only the current state, so they need no change log. The second test has a fixed budget. If the ranges
-exceed that budget, only the digest test can pass, so the proposer has to block other writes briefly
-(`database.waits.reservation`).
+Both tests read only the current state, so they need no change log. The second test scans the key ranges, and has a
+fixed work budget. If the ranges exceed that budget, only the digest test can pass, so the proposer has to block other
+writes briefly (`database.waits.reservation`).
 """
 
 from __future__ import annotations

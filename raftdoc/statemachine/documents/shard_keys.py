@@ -68,8 +68,8 @@ def check_id_not_elsewhere(target: DatabaseSlice, name: str, id_key: bytes) -> N
         return
     permit = parse_permit(route.bindings.get(id_key))
     if permit is not None and not service.serves_place(permit.place):
-        # An upsert that was routed by its shard key searched only this shard, so a second search would miss the other
-        # document again. The detail tells the proposer not to retry.
+        # TAKEN_ID_DETAIL tells the proposer not to retry an upsert that was routed by its shard key. Such an upsert
+        # searches only this shard, so a retry would again miss the document with this id in the other shard.
         data = None if route.place is None else {"detail": TAKEN_ID_DETAIL}
         raise CommandRejected(Outcome(DuplicateKey.code, data=data, time_ms=staged.time_ms))
 

@@ -73,7 +73,10 @@ class ParsedChange:
         self._body: JsonValue = decode_json(body)
         self._guard: Filter | None = None
         self._row_filter: Filter | None = None
-        """The row filters (access rules) from the guard, if there is a collation. They must not use that collation."""
+        """The part of the guard that consists of row filters (access rules). Set only if the change has a collation.
+
+        Row filters are kept separate from the caller's conditions because the collation must not apply to them.
+        """
         if guard is not None:
             spec, reading = orjson.loads(rewrite_query_for_version(level, guard)), None
             if collation is not None:

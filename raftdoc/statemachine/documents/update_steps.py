@@ -196,11 +196,11 @@ def encode_change(
 
 
 def with_default_collation(change: EncodedChange) -> EncodedChange:
-    """Return an UPDATE as a COLLATED_UPDATE. It needs `Feature.COLLATED_CHANGES`.
+    """Return an UPDATE as a COLLATED_UPDATE. The result needs `Feature.COLLATED_CHANGES`.
 
     Safety: the collation must not apply to row filters (access rules), because they could then match more documents.
-    Row filters are added to the guard later. So wrap the caller's conditions in a one-element `$and`, by which
-    `split_collated_guard` can tell them from the row filters.
+    The change's guard has only the caller's conditions now, but row filters are added to it later. So wrap the caller's
+    conditions in a one-element `$and`, which lets `split_collated_guard` separate them from the row filters.
     """
     _, body, array_filters, guard = change
     return int(ChangeKind.COLLATED_UPDATE), body, array_filters, guard and b'{"$and":[%b]}' % guard

@@ -220,9 +220,10 @@ class StepApplier:
         return self._write(collection, id_key, old, stored, answer, change.operation_for(stored))
 
     def _check_upserted_document(self, step: WriteStep) -> None:
-        """Raise if an upsert cannot build its new document. Call this before reporting that the id is taken.
+        """Raise if an upsert cannot build its new document. Call this before reporting that the id is a duplicate.
 
-        MongoDB reports the errors in that order. So does a transaction, which builds the document before it commits.
+        MongoDB reports the two errors in that order. An upsert inside a transaction has the same order, because the
+        transaction builds the document before it commits.
         """
         is_upsert = step[0] == StepKind.UPDATE and step[4] is not None
         if is_upsert and self._target.staged.progress.feature_level >= Feature.UPSERT_ERRORS:

@@ -31,7 +31,10 @@ from raftdoc.statemachine.indexes.records import KEY_LENGTH, CollectionIndex
 PATH_COMPONENTS_MAX: Final = 64
 """The limit on the total path components of an index that is compiled. It keeps a compilation below about 10 ms."""
 CHARGED_ELEMENTS_MIN: Final = 256
-"""Array elements are charged to the work budget in batches of this many: one charge takes as long as half an entry."""
+"""Array elements are charged to the work budget in batches of this many.
+
+Charging each element separately would be slow: one call of `charge` takes half as long as computing an index entry.
+"""
 
 _ENCODE_FIELD: Final = (
     r'if kind is str and "\0" not in value# and "\1" not in value#:',

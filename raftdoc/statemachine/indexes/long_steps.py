@@ -55,8 +55,8 @@ class LongStep:
         """`staged` is a read-only view of the applied state."""
         self._staged, self._prefix = staged, collection.prefix
         self._documents_max = scale_step_documents(collection, build.ref, INDEX_LONG_STEP_DOCUMENTS_MAX)
-        # The copy needs its own key maker, because `compute` may run in another thread. Its prefix is empty, because
-        # the keys are sent through the log without the prefix.
+        # Copy the index record. The copy gets its own key maker, because `compute` may run in another thread. The
+        # copy's key prefix is empty, because the keys are sent through the log without the prefix.
         self._index = index._replace(maker=index.definition.create_key_maker(), prefix=b"")
         self._index_prefix = index.prefix
         # Safety: take the digest and open the scan in one step. A scan sees the state as of its creation, so the digest

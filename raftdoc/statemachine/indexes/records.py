@@ -182,12 +182,15 @@ class CollectionIndex(Record):
         return 1 if count else 2
 
     def add_encoded_entries(self, changes: KeyChanges, entries: dict[bytes, bytes], digest: int) -> None:
-        """Store entries that are in stored form, and add them and their `digest` to the totals."""
+        """Store index entries that are already encoded as engine keys and values, and update the index's totals.
+
+        `digest` is the combined digest of the entries.
+        """
         changes.update(entries)
         self._add_to_totals(entries, digest, 1)
 
     def remove_encoded_entries(self, changes: KeyChanges, entries: dict[bytes, bytes]) -> None:
-        """Delete entries that are in stored form, and subtract them from the totals."""
+        """Delete index entries that are given as encoded engine keys and values, and update the index's totals."""
         changes.update(dict.fromkeys(entries))
         self._add_to_totals(entries, digest_of_all(entries, entries.values()), -1)
 

@@ -72,7 +72,7 @@ class IndexWorkReads:
         return None
 
     def begin_long_step(self, build: IndexBuild) -> LongStep:
-        """Return a running build's next step, for which the leader will compute the entries for all replicas."""
+        """Return the next step of a running index build. The leader will compute its entries for all replicas."""
         state = self._state
         collection = state.collections[build.ref.collection]
         index = collection.find_index_by_id(build.ref.index_id)

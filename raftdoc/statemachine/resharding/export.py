@@ -7,7 +7,7 @@ after a later step was lost.
 
 The scan has its own budget, STEP_BYTES or a third of the step, so writers cannot starve it. A document that is inserted
 above the watermark is left to the scan, whose budget grows by the size of that document. So as long as the copy keeps
-up with the log, the scan gains in each step, even against writers that append to a collection.
+up with the log, each step reduces the amount that is left to scan, even while writers append to a collection.
 
 With a shard key, a document goes to the shard that its key value hashes to. Its *binding*, the record by which its id
 finds that shard, goes to the shard that the id hashes to. The key value can change, so versions of one document may
@@ -209,8 +209,9 @@ class SplitExport:
         if collection is None:
             return True
         key = self._keys.document_key(collection.id, change.id_key)
-        # Safety: copy deletes, and updates that may have changed the shard key, even if the scan has not reached the
-        # document yet. A new shard may be ahead of this cursor, and so already have an old version to remove.
+        # Safety: in a collection with a shard key, copy a delete or an update even if the scan has not reached its
+        # document yet. A new shard may be ahead of this cursor and already have an old version of the document. That
+        # version must be removed if the document was deleted, or if the update changed its shard key.
         may_move = self._has_free_ids and change.operation != "insert"
         if _has_shard_key(collection) and (change.document is None or may_move):
             is_known = (collection.id, change.id_key) in found.superseded
@@ -324,8 +325,9 @@ def _compute_shard_claims(found: _StepDocuments, shard_count: int, places: Mappi
         if not any(index.definition.rejects_duplicates for index in found.collections[id_].indexes):
             continue
         bodies = [(key, value[DOCUMENT_HEADER.size :]) for key, value in documents.items() if value is not None]
-        # A local unique index needs no cross-shard claims on its keys, because equal keys are always in one shard.
-        # Include its claims anyway: that may no longer be true once the split has redistributed the documents.
+        # Also include the claims of *local* unique indexes, which contain the shard key. Such an index needs no claims
+        # today, because equal keys are always in one shard. But that may no longer be true once the split has
+        # redistributed the documents.
         for table, holdings in compute_claims(found.collections[id_], bodies, includes_local=True).items():
             for holding in holdings:
                 its = claims[shard_of(hash_of(holding[0]), shard_count)]

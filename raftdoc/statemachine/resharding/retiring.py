@@ -44,8 +44,8 @@ def place_keys(target: DatabaseSlice, command: Command) -> Outcome:
             raise RetryableConflict(Outcome(LOCKED, time_ms=time_ms))
         ids = [] if command.is_late else sorted([each.id for each in waiting])
         if service is None and target.staged.progress.feature_level >= Feature.FREE_IDS:
-            # No collection has the id 0. It marks that a split is running, which blocks changes to the collection
-            # option `whole` (keep all documents in one group).
+            # Add the id 0, which no collection has, as a marker that a split is running. The marker blocks changes to
+            # the collection option `whole` (keep all documents in one group).
             ids.append(0)
         target.set_participation(own := own._replace(placing=(command.split, *ids)))
     return Outcome(OK, data=own.placing[1:], time_ms=time_ms)

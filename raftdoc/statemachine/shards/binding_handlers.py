@@ -46,8 +46,8 @@ def bind(target: DatabaseSlice, command: Command) -> Outcome:
                 store_binding(staged, collection, id_key, new, is_new=True)
         elif ballot and old.target is None and place in (None, old.place):
             # Renew the binding's version (`ballot`) only if the writer wants the shard that the binding already names.
-            # Moving an id to another shard requires an unchanged ballot. If every writer renewed it, two writers that
-            # both try to move the id could block each other forever.
+            # Moving an id to another shard is a compare-and-set on the ballot. If a writer that wants another shard
+            # also renewed the ballot, two such writers could make each other's compare-and-set fail forever.
             bound[id_key] = new = old._replace(ballot=ballot, vacant_ms=0)
             store_binding(staged, collection, id_key, new)
     return _report_bindings(target, collection, bound.values(), ballot)
@@ -62,13 +62,15 @@ def rebind(target: DatabaseSlice, command: Command) -> Outcome:
         if old is not None and old.ballot == expected:
             if fields is not None:
                 new = Binding(*fields)
-                # `vacant_ms` means that the bound shard has no such document, and has revoked the old ballot. Keep that
-                # ballot, so that the binding does not authorise the shard to create the document.
+                # A nonzero `vacant_ms` means that the bound shard has no such document, and has revoked the old ballot
+                # (the binding's version). Keep the revoked ballot in that case, because a new ballot would authorise
+                # the shard to create the document.
                 new = new._replace(ballot=expected if new.vacant_ms else ballot)
             store_binding(staged, collection, id_key, new)
         results.append(new)
-    # Once an id's binding is removed, retries for that id come to this shard instead of the formerly bound shard. So
-    # adopt the bound shard's eviction horizon, and reject the old idempotency keys whose records it has evicted.
+    # Once an id's binding is removed, retries of requests for that id come to this shard instead of the shard that was
+    # bound. That shard may have evicted the idempotency records of keys older than `command.horizon_ms`. Raise this
+    # shard's horizon to match, so that such a retry is rejected instead of being applied twice.
     horizon_ms = min(command.horizon_ms, staged.time_ms - IDEMPOTENCY_KEY_AGE_MS_MIN)
     staged.progress.request_horizon_ms = max(staged.progress.request_horizon_ms, horizon_ms)
     return _report_bindings(target, collection, results, ballot)

@@ -137,8 +137,9 @@ def raise_floors(staged: StagedWrites, floors: Iterable[Sequence[int]]) -> None:
 
 
 def is_void(permit: Permit, floors: Mapping[int, int]) -> bool:
-    # `floors` has the lowest valid ballot for each issuing shard (`home`). A permit from cluster version 6 does not
-    # name its issuer, so it is void as soon as any floor exists.
+    # `floors` maps each shard that issues permits (`home`) to the lowest binding version (`ballot`) that is still
+    # valid. A permit from cluster version 6 does not name its issuer, so that permit is void as soon as `floors` has
+    # any entry.
     return permit.ballot < floors.get(permit.home, 0) if permit.home else bool(floors)
 
 
@@ -184,8 +185,9 @@ def merge_routes(known: Mapping[str, Route], routes: Iterable[Sequence[Any]]) ->
     merged = dict(known)
     for route in map(Route._make, routes):
         if (other := merged.get(route.collection)) is not None:
-            # The later route wins, with one exception: an int is a binding from cluster version 6, which is permanent.
-            # Keep it even if the later route reports the id as unbound.
+            # The later route's bindings override the earlier route's, with one exception. A binding that is a plain int
+            # comes from cluster version 6, where bindings never change. Keep such a binding even if the later route
+            # reports the id as unbound.
             bound = {
                 key: place
                 for key, place in other.bindings.items()

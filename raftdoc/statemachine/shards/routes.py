@@ -48,8 +48,9 @@ def apply_routed(target: DatabaseSlice, command: Command) -> Outcome:
             raise build_moved_error(target, collection)
         for id_key, permit in route.bindings.items():
             if permit is None:
-                # The proposer found the id unbound. Verify that here, because the inner command may just record a "no
-                # match" result, and would then name no id for the later checks.
+                # The proposer found that the id is not bound to any shard. Check here that this is still true. The
+                # later checks see only the ids that the inner command names, and a command that just records a "no
+                # match" result names no id.
                 bound = read_binding(staged, staged.keys, collection.id, id_key)
                 is_outdated = bound is not None and (bool(bound.formers) or not service.serves_place(bound.place))
             else:
@@ -167,7 +168,8 @@ def _list_lacking_permits(
 ) -> dict[bytes, int | None]:
     """Return the ids for which the proposer must send BIND before this shard can run the steps.
 
-    Each id maps to a hash that identifies the shard to bind it to, or to None if an unbound id should stay unbound.
+    Each id maps to the shard key hash to pass to BIND, which selects the shard for the id. The value is None if BIND
+    should not create a binding for an id that has none.
     """
     staged, service, lacking = target.staged, target.service, dict[bytes, int | None]()
     assert service is not None, collection.name

@@ -68,7 +68,8 @@ def unchanged_check(
 def with_unknown_rights(check: Check) -> Check:
     """Return a query's check, marked so that the query counts as older than every change of access rights.
 
-    Rights are stored in the catalog group, so this sets the log index at which the query read that group to 0.
+    A check records the log index at which the query read each group. Access rights are stored in the catalog group, so
+    this function sets the index for that group to 0.
     """
     if check[0] != CheckKind.SINCE:
         return check

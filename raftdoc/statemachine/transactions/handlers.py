@@ -43,9 +43,10 @@ T = TypeVar("T")
 
 CONFLICT: Final = "transaction_conflict"
 RESUME_PREFIX: Final = b"\xc1"
-"""Marks a transaction's `answer` as the state from which an interrupted update resumes, rather than a JSON response.
+"""A prefix for a transaction's `answer` field, if that field holds resume state instead of a JSON response.
 
-JSON never contains this byte. It is used from cluster version 7 on.
+An interrupted update continues from that state. JSON never contains this byte, so the prefix is unambiguous. It is used
+from cluster version 7 on.
 """
 
 

@@ -120,8 +120,10 @@ class PreparedTransaction(NamedTuple):
     members: tuple[int, ...] = ()
     """In a group commit, the member of each write that changes a document. Stored only if it is not empty."""
     moves: tuple[tuple[str, bytes, int, bytes | None], ...] = ()
-    """The collection, id key and `MoveRole` of each moving document, and the old version if the document is arriving.
-    This field and the next are stored only if there are moves.
+    """The documents that move between shards, each as (collection, id key, `MoveRole`, old version).
+
+    The old version is set only for a document that is arriving in this shard. This field and `request` are stored only
+    if there are moves.
     """
     request: tuple[Any, ...] | None = None
     """The idempotency key of a single write that moves documents between shards (MOVE).
@@ -129,7 +131,10 @@ class PreparedTransaction(NamedTuple):
     If the move commits, the outcome that is stored in `vote` is recorded under this key.
     """
     author: Sequence[Any] = ()
-    """The user and label to log with the writes. If it is not empty, all optional fields of the record are stored."""
+    """The user and label to log with the writes.
+
+    If this field is not empty, the stored record also includes all the optional fields before it.
+    """
 
     @property
     def held_locks(self) -> TransactionLocks:

@@ -1,10 +1,10 @@
 """Moves a document to another shard when a write changes its shard key, as part of a two-phase commit.
 
-A command always runs in the shard that has its documents, and so has the same result as without shards. If a document's
-new shard key value belongs to another shard, the command is prepared instead of applied, and its vote lists the
-document as a *departure*. The coordinator then asks the new shard to lock the document (an *arrival*), and the primary
-shard decides whether to commit. The new shard validates nothing again, because the old shard has checked the
-collection's rules, the caller's rights and the unique indexes.
+A command always runs in the shard that currently stores its documents, and so has the same result as in an unsharded
+database. If a document's new shard key value belongs to another shard, the command is prepared instead of applied, and
+its vote lists the document as a *departure*. The coordinator then asks the new shard to lock the document (an
+*arrival*), and the primary shard decides whether to commit. The new shard validates nothing again, because the old
+shard has checked the collection's rules, the caller's rights and the unique indexes.
 
 Any write command can be prepared in this way, by wrapping it in a MOVE. When the move commits, the old shard records
 the outcome under the command's idempotency key. So neither the sender nor a retry needs to know about the move.
@@ -70,9 +70,10 @@ def list_leaving(target: DatabaseSlice, strays: Iterable[DocumentRef]) -> dict[D
 def find_departures(
     target: DatabaseSlice, leaving: Mapping[DocumentRef, int], written: Sequence[DocumentWrite]
 ) -> list[Departure]:
-    """Return a `Departure` for each document that moves to another shard, and revoke this shard's permit for the id.
+    """Return a `Departure` for each document that moves to another shard.
 
-    Call this after the writes to the documents have been rolled back.
+    Also revoke this shard's permission to create documents with these ids. Call this after the writes to the documents
+    have been rolled back.
 
     Raises:
         RetryableConflict: an id's binding does not name the destination yet, or a unique index is being built. Nothing

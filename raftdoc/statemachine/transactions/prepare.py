@@ -69,7 +69,10 @@ ABORTED: Final = "aborted"
 """The code for a transaction that ended without a commit, or whose deadline has passed. It can never commit."""
 
 KEEPS_HISTORY: Final = "history"
-"""A shard that keeps history sets this field in its vote, to require a commit time no earlier than any PREPARE."""
+"""A field that a shard sets in its two-phase commit vote if the shard keeps history.
+
+The transaction's commit time must then be no earlier than the log time of any shard's PREPARE.
+"""
 
 ADOPTED_AHEAD_MS_MAX: Final = 2 * WALL_CLOCK_SKEW_MS_MAX
 """The most that a transaction may advance a group's log time: the maximum skew between two leaders' clocks."""
@@ -127,7 +130,7 @@ def prepare(target: DatabaseSlice, command: Command) -> Outcome:
 def prepare_if_moving(target: DatabaseSlice, command: Command) -> Outcome:
     """Apply MOVE: run the wrapped write, and commit it immediately unless it moves documents to other shards.
 
-    If it does, roll it back and prepare it for a two-phase commit.
+    A write that does move documents is rolled back, and is prepared for a two-phase commit instead.
     """
     staged, id, inner = target.staged, command.transaction, decode(command.inner)._replace(level=command.level)
     if is_ended_or_expired(target, id) or id in staged.prepared:
@@ -317,11 +320,12 @@ def finish(target: DatabaseSlice, command: Command) -> Outcome:
 
 
 def adopt_time(target: DatabaseSlice, time_ms: int) -> bool:
-    """Advance the log time to another group's, unless that is implausibly far ahead. Return whether it was adopted.
+    """Advance this group's log time to `time_ms`, a time from another group, and return True.
 
-    Safety: one group's wrong time must not spread, because log time never goes back, and drives the expiry of
-    idempotency keys and documents. If the time is not adopted, history cannot order the transaction, so past reads
-    between the two times are rejected.
+    Safety: return False and keep the log time if `time_ms` is implausibly far ahead. One group's wrong time must not
+    spread, because log time never goes back, and drives the expiry of idempotency keys and documents. The groups then
+    disagree on when the transaction happened. So if history is on, reads of the past between the two times are
+    rejected.
     """
     staged, log = target.staged, target.log
     if time_ms <= staged.time_ms + ADOPTED_AHEAD_MS_MAX:
@@ -334,9 +338,9 @@ def adopt_time(target: DatabaseSlice, time_ms: int) -> bool:
 
 def _release_locks(target: DatabaseSlice, id: bytes, record: PreparedTransaction, verdict: Verdict) -> None:
     staged = target.staged
-    # The commit time comes from another leader's clock, so it could put a document's changes out of order. With
-    # history, all groups must log the same commit time, so advance this group's log time to match. Without history, use
-    # the commit time only if it lies between the PREPARE and now.
+    # Choose the time to log with the transaction's changes. The commit time comes from another leader's clock, so it
+    # could put a document's changes out of order. With history, all groups must log the same commit time, so advance
+    # this group's log time to match. Without history, use the commit time only if it lies between the PREPARE and now.
     has_time = not isinstance(verdict, bool)
     if has_time and (log := target.log) is not None and log.keeps_history:
         has_time = adopt_time(target, commit_ms := operation_time_to_ms(verdict))
