@@ -107,9 +107,11 @@ class Issuer(NamedTuple):
     def may_sign_for(self, key: PublicKey, url: str, tenant: object) -> bool:
         """Return whether a key may sign a token whose `iss` claim is `url` and whose `tid` claim is `tenant`.
 
-        Microsoft Entra ID publishes one key set for all tenants, and limits a key to some of them with the key's
-        `issuer` field. That field must match the token, with one exception: an issuer with several URLs fetches its
-        keys by OpenID discovery from the first URL only, so a key that names the first URL is valid for all of them.
+        Microsoft Entra ID publishes one key set for all tenants, and uses a key's `issuer` field to limit the key to
+        some tenants. If a key has that field, the field must match the token.
+
+        There is one exception. An issuer with several URLs fetches its keys by OpenID discovery from the first URL
+        only. So a discovered key whose `issuer` is the first URL is valid for all of the issuer's URLs.
         """
         scope = orjson.loads(key.jwk).get("issuer")
         is_shared = scope == self.url and self.uses_discovery and not self.keys_url

@@ -32,8 +32,10 @@ _DATABASE_ROLES: Final[Mapping[str, tuple[Verb, ...]]] = MappingProxyType(
 )
 """The built-in roles that can be restricted to one database."""
 MONGO_ROLE_PREFIXES: Final = ("readWrite@", "dbAdmin@")
-"""MongoDB's roles are built in only with a suffix, as in `readWrite@shop`, because a cluster may already have a custom
-role named `readWrite` or `dbAdmin`.
+"""A MongoDB role name counts as a built-in role only if it has a database suffix, as in `readWrite@shop`.
+
+The bare names `readWrite` and `dbAdmin` are not built in, because a cluster may already have custom roles with those
+names.
 """
 
 

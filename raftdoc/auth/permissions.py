@@ -106,8 +106,8 @@ def _parse_row_filter(request: Request, database: str, collection: str) -> Filte
     filter_ = grant_filter_of(request, Verb.READ, database, collection)
     if filter_ is None:
         return None
-    # Bypass the cache for a collection of file chunks. Its filter lists the ids of the files that this one request may
-    # access, so it can be long and is rarely reused.
+    # Don't cache the row filter of a collection of file chunks. That filter lists the ids of the files that this one
+    # request may access, so it can be long and is rarely reused.
     if follows_files(request, Verb.READ, database, collection):
         return parse_filter(filter_)
     parsed, shaped = parse_grant_filter(encode_json(filter_)), try_parse_by_shape(filter_)
@@ -219,8 +219,9 @@ def restrict_to_readable(request: Request, database: str, collection: str, chang
         # The write guards already hide the chunks of the files that the caller may not read.
         granted = request.caller.rights.get_granted_permit(Verb.READ, database, collection)
         readable = {} if isinstance(granted, AllDocuments) else granted
-    # The row filter normally need not be added if `guard` already includes it. Safety: always add it to a
-    # COLLATED_UPDATE, whose conditions compare strings under a collation and so may match hidden documents.
+    # Skip the row filter if the change's `guard` condition already includes it. Safety: never skip it for a
+    # COLLATED_UPDATE. That kind of change compares strings under a collation, so its `guard` may match documents that
+    # the caller may not read.
     if kind != ChangeKind.COLLATED_UPDATE and includes_grant_filter(guard, readable):
         return change
     # The double negation matches the same documents, but does not bind an element to the positional `$`.
@@ -367,7 +368,7 @@ def can_read_former_name(request: Request, database: str, former_name: str) -> b
 
 
 def check_may_hold(request: Request, database: str) -> None:
-    """Raise AccessDenied if a request asks to retain its changes for an undo, but the caller lacks `schema`."""
+    """Raise AccessDenied if a request asks to retain its changes for an undo without having the `schema` right."""
     if request.is_held and request.caller is not None:
         request.caller.rights.require(Verb.SCHEMA, database)
 

@@ -87,8 +87,9 @@ class TokenVerifier:
                 key = await self._check_signature(text, token, record, address)
         if key is None:
             raise _explain_rejection(token, record)
-        # A subject is unique only within its tenant, so include the tenant in the user's name if the token's `iss`
-        # matched a URL with `{tenantid}`. The URLs that are configured literally all share one set of users.
+        # A subject is unique only within its tenant. So if the token's `iss` matched a URL pattern with `{tenantid}`,
+        # include the tenant in the user's name. If `iss` equals one of the issuer's URLs exactly, the name has no
+        # tenant: a subject is the same user under all such URLs.
         has_tenant = (
             token.issuer not in record.settings.urls and self._directory.cluster_version >= Feature.TENANT_USERS
         )

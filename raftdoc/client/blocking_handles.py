@@ -217,7 +217,11 @@ class Watch(Generic[DocumentT]):
                 yield change
 
     def _read_ahead(self, batch_s: float) -> Iterator[Change[DocumentT]]:
-        """Iterate a finite feed, with one thread switch per `batch_s` of reading. This does not advance `token`."""
+        """Iterate a feed that has an end, fetching its changes in batches. This does not advance `token`.
+
+        Each batch holds the changes that the event loop's thread reads in `batch_s` seconds. So there is one thread
+        switch per batch instead of one per change.
+        """
 
         async def read_batches() -> AsyncGenerator[list[Change[DocumentT]], None]:
             batch, stop_s = [], monotonic() + batch_s

@@ -196,7 +196,10 @@ class AsyncCollection(PymongoHintsMixin, Generic[DocumentT]):
     # Single documents by id -----------------------------------------------------------------------
 
     async def get(self, id: DocumentId, *, at: str | datetime | None = None) -> DocumentT | None:
-        """Return a document, or None if it does not exist. For `at`, which every query takes, see `AsyncCursor.at`."""
+        """Return a document, or None if it does not exist.
+
+        `at` reads the document as of a snapshot or a past time: see `AsyncCursor.at`. Every query accepts this option.
+        """
         if at is not None:
             with missing_is_answer("collection_not_found"):
                 return next(iter(await self.get_many([id], at=at)), None)

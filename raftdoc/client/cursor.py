@@ -178,9 +178,10 @@ class AsyncCursor(PymongoHintsMixin, AsyncTables, Generic[DocumentT]):
         return self._copy_with(hint=index)
 
     def at(self, snapshot: str | datetime) -> AsyncCursor[DocumentT]:
-        """Return a cursor that reads all pages at a token from `AsyncDatabase.snapshot`, or at a past time.
+        """Return a cursor that reads all its pages from an earlier state of the database.
 
-        A past time requires a database that keeps history.
+        `snapshot` is a token from `AsyncDatabase.snapshot`, or a past time. A past time requires a database that keeps
+        history.
         """
         return self._copy_with(at=snapshot)
 

@@ -18,7 +18,7 @@ class Version:
     `leave`, when a change made the document visible or invisible to that user.
     """
     time_ms: int
-    """The commit time, by the leader's clock. A read `at` this time is the first that sees the version."""
+    """The commit time, by the leader's clock. This is the earliest `at` for which a read sees this version."""
     user: str | None
     label: str | None
     expired: bool

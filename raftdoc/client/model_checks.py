@@ -35,7 +35,7 @@ class _Difference(NamedTuple):
 
     @property
     def changes_class(self) -> bool:
-        """Whether the given value has one of the field's declared types, but is read back as a different type."""
+        """Whether the value was read back as a different type, although it was given as a valid type for the field."""
         is_declared = is_model(type(self.given)) or any(each.accepts(self.given) for each in self.field.types)
         return is_declared and type(self.given) is not type(self.read)
 
@@ -100,7 +100,8 @@ def store_checked(field: Field, value: Any) -> Any:
     """
     stored, read, found = _round_trip(field, value)
     if found and not found.changes_class:
-        # A validator has parsed or normalized the value. Store its result, if that survives a round trip unchanged.
+        # The value was read back differently, because a validator has parsed or normalized it. Store the validator's
+        # result instead, provided that this result is itself read back unchanged.
         stored, _, found = _round_trip(field, read)
     if found:
         raise found.to_error()
@@ -162,7 +163,7 @@ def _is_equal(given: Any, read: Any) -> bool:
 def _is_equivalent(field: Field, given: Any, read: Any) -> bool:
     """Return whether two unequal values count as the same because they have the same stored form.
 
-    They do not if the field is a union and they belong to different members of it.
+    If the field's type is a union, two values that belong to different members of the union never count as the same.
     """
     kinds = {each.kind for each in field.types if each.accepts(given) or each.accepts(read)}
     if type(given) is not type(read) and len(kinds) > 1 and Any not in kinds:
@@ -170,6 +171,7 @@ def _is_equivalent(field: Field, given: Any, read: Any) -> bool:
     try:
         return encode(field.store_plain(given), typed=True) == encode(field.store_plain(read), typed=True)
     except (InvalidUse, TypeError, ValueError):
-        # The objects cannot be compared by their stored form, because only the field's serializer can encode them. If
-        # their class has no `__eq__`, their inequality means nothing, so accept them.
+        # Only the field's serializer can encode these objects, so their stored forms cannot be compared here. Treat
+        # them as equivalent if they have the same class and that class defines no `__eq__`: Python then compares by
+        # identity, so the objects would be unequal even if they had the same content.
         return type(given) is type(read) and not any("__eq__" in vars(each) for each in type(given).__mro__[:-1])

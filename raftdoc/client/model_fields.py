@@ -56,9 +56,10 @@ _ORDER_SAMPLES: Final[dict[Any, list[Any]]] = {
         for hours in _NUMBERS
     ],
 }
-"""Ascending sample values of each type. A serializer is assumed to preserve order if its results for them ascend too.
+"""Sample values of each type, in ascending order, to test whether a serializer preserves the sort order.
 
-The samples catch serializers that turn numbers into strings, store local times, or encode or encrypt values.
+A serializer passes if the serialized samples are in ascending order too. The samples catch serializers that turn
+numbers into strings, store local times, or encode or encrypt values.
 """
 
 
@@ -116,8 +117,8 @@ class Field:
         verdicts = []
         for kind in {each.kind for each in _unserialized(declared)} - {NoneType}:
             is_enum = issubclass(kind, Enum)
-            # If the serializer rejects the samples, skip this type. The model may accept it only as constructor input
-            # and convert it, so that it is never stored.
+            # If the serializer rejects the samples, skip this type. The model may accept values of this type only as
+            # constructor input and convert them to another type, in which case they are never stored.
             with suppress(InvalidUse, TypeError):
                 samples = sorted(kind, key=lambda each: each.value) if is_enum else _ORDER_SAMPLES.get(kind, ())
                 stored = [self.store_plain(self._dump(declared, each)) for each in samples]
@@ -202,7 +203,7 @@ class Field:
         return value
 
     def _serialize_once(self, declared: StoredType, value: Any) -> Any:
-        """Serialize a value, unless it is already serialized, as a value from `model_dump` is.
+        """Serialize a value, unless it is already serialized (for example, because it comes from `model_dump`).
 
         Raises:
             InvalidUse: it is unclear whether the value is already serialized, and the stored result depends on that.
@@ -213,16 +214,17 @@ class Field:
         except InvalidUse:
             return dump(read(value))
         try:
-            # If the serializer rejects its own output, `value` cannot have been serialized already. If it leaves its
-            # output unchanged, serializing twice does no harm. In both cases `dumped` is correct.
+            # Test the serializer on its own output, `dumped`. If the serializer rejects that output, it would have
+            # rejected an already serialized `value` too, so `value` was not serialized. If it returns that output
+            # unchanged, serializing twice does no harm. In both cases `dumped` is correct.
             if not declared.accepts(dumped) or dump(dumped) == dumped:
                 return dumped
         except InvalidUse:
             return dumped
         attribute = read(value)
         if attribute == value or value != dump(attribute) == dump(attribute):
-            # Reading `value` leaves it unchanged, or reading and serializing it gives a different value. So `value` is
-            # not an output of the serializer, and still has to be serialized.
+            # Either parsing `value` as a stored value leaves it unchanged, or parsing and then serializing it does not
+            # reproduce it. Both show that `value` is not an output of the serializer, so it still has to be serialized.
             if read(dumped) == value:
                 return dumped
         elif read(attribute) == attribute:
@@ -312,7 +314,9 @@ def store_constant(value: Any, *, is_in_pydantic: bool) -> Any:
 
 
 def to_generated_id(kind: type | None, id: str | None) -> Any:
-    """Convert a generated UUID string to the type of the model's id field. Pass None if the cluster will generate it.
+    """Convert a generated UUID string to the type of the model's id field.
+
+    `id` is None if the cluster, not the client, will generate the id.
 
     Raises:
         InvalidUse: the class needs a UUID or an ObjectId, and `id` is None.
@@ -326,7 +330,8 @@ def to_generated_id(kind: type | None, id: str | None) -> Any:
         )
     if UUID in kinds:
         return to_binary_uuid(UUID(id))
-    # An ObjectId begins with the Unix time in seconds, and a UUIDv7 with that time in milliseconds.
+    # Build an ObjectId with the same creation time as the UUIDv7. A UUIDv7 begins with the Unix time in milliseconds,
+    # and an ObjectId with the Unix time in seconds.
     seconds = (UUID(id).int >> 80) // 1000 % 2**32
     return {OBJECT_ID_TAG: f"{seconds:08x}{hashlib.blake2b(id.encode(), digest_size=8).hexdigest()}"}
 

@@ -154,7 +154,11 @@ def _resolve_direction(field: Field, direction: Any) -> Any:
 
 
 def _resolve_bound(field: Field, stored: Any) -> Any:
-    """Check that the field supports range conditions, and return the bound. A duration is marked for a later check."""
+    """Check that the field supports range conditions such as `$gt`, and return the condition's bound, `stored`.
+
+    If the bound is a duration, tag it with `mark_ordered`. Before the request is sent, the field is then checked for
+    durations that are stored as strings.
+    """
     field.require_order()
     is_duration = datetime.timedelta in field.kinds
     if is_duration and isinstance(stored, str) and str not in field.kinds:
@@ -222,7 +226,8 @@ def _resolve_condition(kind: type, path: FieldPath, condition: Any) -> Any:
 
 
 def _is_whole_set(field: Field, value: Any) -> bool:
-    # Sets are matched with `$all`, which does not look into an array at a path that ends in an index, like `tags.0`.
+    # Return whether `value` is a set that can be matched with `$all`, regardless of order. `$all` cannot be used if the
+    # path ends in an array index, like `tags.0`, because it does not look into an array at such a path.
     is_plain = not field.path[-1].isdigit() and not any(each.serialize for each in field.types)
     return is_plain and isinstance(value, set | frozenset) and len(value) > 1
 
@@ -402,8 +407,9 @@ def _rebuilds_document(stage: str, operand: Any) -> bool:
 def _resolve_assignment(field: Field, expression: Any, unserialized: Any) -> Any:
     """Return the expression that an update pipeline assigns to a field, with the field's serializer applied.
 
-    If the field has a serializer, only constants are accepted, because the cluster cannot run Python code on a computed
-    value. Otherwise `unserialized`, the expression as already converted, is returned.
+    If the field has a serializer, `expression` must consist of constants, because the cluster cannot run Python code on
+    a computed value. If the field has no serializer, return `unserialized`: the same expression, which the caller has
+    already converted without serializers.
     """
     if not _has_serializer(field):
         return unserialized

@@ -52,8 +52,8 @@ def schema_of(kind: Any) -> Schema:
     builder = _SchemaBuilder()
     schema, definitions = builder.build(type_of(kind), ()), builder.definitions
     if "$ref" in schema:
-        # Replace a top-level `$ref` with its target. The id field is renamed to `_id` below, and that must not affect
-        # nested objects of the same class.
+        # Inline the definition that the top-level `$ref` points to. The code below renames the id field to `_id` at the
+        # top level only: nested objects of the same class use the definition, and must keep the field's name.
         schema = definitions[own := schema["$ref"].rpartition("/")[2]]
         if f"'#/$defs/{own}'" not in repr(definitions):
             del definitions[own]

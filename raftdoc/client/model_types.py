@@ -142,10 +142,11 @@ def unwrap_hint(hint: Any) -> Any:
 
 @lru_cache(CLASS_CACHE_SIZE)
 def type_of(kind: Any) -> StoredType:
-    """Return the type of the objects of a model class.
+    """Return the `StoredType` that describes the instances of a model class.
 
     Raises:
-        InvalidUse: a field is excluded or read under a different name, so it would lose its value.
+        InvalidUse: a field is excluded from serialization, or is read under a different name than it is written. The
+            field would lose its value.
     """
     return _CoreTranslator(kind).translate(_core_schema_of(kind)) if is_pydantic(kind) else _from_hint(kind, {})
 
@@ -157,7 +158,8 @@ def is_stored_by_alias(kind: Any) -> bool:
     The result is False only for a dataclass with aliases, because dataclasses are stored under their attribute names.
 
     Raises:
-        InvalidUse: such a dataclass contains a model with aliases. pydantic applies either all aliases or none.
+        InvalidUse: a dataclass with aliases contains a model that also has aliases. The dataclass must be stored
+            without its aliases and the model with them, but pydantic applies either all aliases or none.
     """
     if hasattr(kind, "model_fields"):
         return True
@@ -257,7 +259,7 @@ class _CoreTranslator:
         self._definitions: dict[str, CoreSchema] = {}
         self._referenced: dict[str, StoredType] = {}
         self._config: CoreSchema = {}
-        """The configuration of the innermost class."""
+        """The pydantic configuration of the innermost class that is being translated."""
 
     def translate(self, schema: CoreSchema) -> StoredType:
         if schema["type"] == "definitions":
@@ -407,8 +409,8 @@ def _has_custom_serializer(schema: CoreSchema) -> bool:
     serialization = schema.get("serialization", {})
     if serialization.get("when_used", "always").startswith("json") or "function" not in serialization:
         return bool(schema["type"] == "json")
-    # pydantic has serializers of its own for paths, URLs, secrets and containers, and they leave the value unchanged.
-    # Count a serializer from pydantic as custom only if it encodes the value, as Base64 types do.
+    # pydantic has built-in serializers for paths, URLs, secrets and containers, which leave the value unchanged and so
+    # do not count as custom. A built-in serializer counts only if it encodes the value, as for the Base64 types.
     function = serialization["function"]
     is_own = getattr(function, "__module__", "").startswith("pydantic.")
     return not is_own or hasattr(getattr(function, "__self__", None), "encoder")

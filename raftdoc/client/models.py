@@ -145,9 +145,10 @@ def _attribute_names(kind: type) -> list[str]:
 
 
 def add_unknown_fields(value: Any, dumped: Any, name: str = "") -> None:
-    """Copy into `dumped`, pydantic's dump of `value`, the stored fields that the model classes do not declare.
+    """Add an object's unknown fields to `dumped`, which is pydantic's dump of the object `value`.
 
-    These fields were kept on the objects when they were read. `name` is the field's name, for error messages.
+    Unknown fields are stored fields that the model class does not declare. They were kept on the object when it was
+    read. Nested objects are handled too. `name` is the name of the field that holds `value`, for error messages.
 
     Raises:
         InvalidUse: pydantic has dumped an object as one of its base classes.
@@ -382,8 +383,8 @@ def _layout_of(kind: Any) -> _Layout | None:
         return None
     is_dataclass = dataclasses.is_dataclass(kind)
     fields = getattr(kind, "__pydantic_fields__", {}) if is_dataclass else kind.model_fields
-    # A dataclass is stored under its attribute names, but under its aliases when nested in a pydantic model. So list
-    # both.
+    # List each field of a dataclass under both its attribute name and its alias. A dataclass is normally stored under
+    # its attribute names, but under its aliases when it is nested in a pydantic model.
     names = {name: name for name in _attribute_names(kind)} if is_dataclass else {}
     names |= {field.serialization_alias or name: name for name, field in fields.items()}
     hints = {key: fields[name].annotation if name in fields else Any for key, name in names.items()}

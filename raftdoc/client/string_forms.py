@@ -38,9 +38,10 @@ _MARKED_CLASSES: Final = {kind: type("Ordered", (_Ordered, kind), {}) for kind i
 
 
 def mark_ordered(value: Decimal | int | str, field: Field) -> Any:
-    """Return a copy of `value` that is tagged with the duration field that it sorts by or is compared with.
+    """Return a copy of `value` that is tagged with `field`, a duration field that the request sorts by or compares.
 
-    Before the request is sent, `iter_ordered_durations` finds the tags, and each such field is checked for strings.
+    Before the request is sent, `iter_ordered_durations` finds the tags, and each tagged field is checked for durations
+    that are stored as strings.
     """
     marked = next(marked for kind, marked in _MARKED_CLASSES.items() if isinstance(value, kind))(value)
     marked.field = field
@@ -80,7 +81,8 @@ async def check_unique_indexes(send: SendRequest, database: str, path: str, opti
     """Check that no field of a unique index holds strings where the model class stores UUIDs or durations.
 
     Raises:
-        InvalidUse: a field does. The index would not recognize a new UUID or duration as a duplicate of its string.
+        InvalidUse: such a field holds a string. The index would not recognize a new UUID or duration as a duplicate of
+            the same value stored as a string.
     """
     if not any(each.kind in _PATTERNS for each in type_of(kind).iter_nested()):
         return
@@ -90,7 +92,8 @@ async def check_unique_indexes(send: SendRequest, database: str, path: str, opti
             field = find_field(kind, tuple(name.split(".")))
         except InvalidUse:
             continue
-        # Skip `_id`: before a write, the client looks up whether the id is already stored as a string.
+        # `_id` needs no check here, because before each write the client looks up whether the id is already stored as a
+        # string.
         for each in () if name == "_id" or str in field.kinds else field.kinds & _PATTERNS.keys():
             if await _has_string(send, database, path, options, field, each, {"filter": {}}):
                 raise InvalidUse(

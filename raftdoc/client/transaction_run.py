@@ -89,7 +89,7 @@ class TransactionRun:
         self.reading_writes: list[tuple[str, Coroutine[Any, Any, Any]]] = []
         """The calls of writes that read first, such as `update_many`. Each must have finished before the commit."""
         self.written_classes: dict[tuple[str, type | None], None] = {}
-        """The collections and model classes of `writes`, in the order of their first use."""
+        """The (collection, model class) pairs of the buffered `writes`, as an ordered set in order of first use."""
         self.ordering_writes: list[tuple[str, JsonObject]] = []
         """The buffered writes, with their collections, whose filters have a range condition on a duration field.
 
@@ -215,10 +215,10 @@ class TransactionRun:
 
     @property
     def preferences(self) -> list[tuple[str, str]]:
-        """The headers for the commit, which send back the digest of the caller's rights that the reads returned.
+        """The commit's `Prefer` header, which sends back the digest of the caller's rights that the reads returned.
 
-        If the reads returned several digests, they are joined. The result matches no digest, so the node concludes that
-        the rights have changed.
+        If the reads returned several different digests, the header joins them. The joined string cannot equal the
+        node's current digest, so the node concludes that the rights have changed.
         """
         return [("Prefer", f"rights={'_'.join(self._rights)}")] if self._rights else []
 

@@ -1,9 +1,11 @@
 """Makes a UUID in a request stand for both of its stored forms.
 
-The client stores a UUID as binary data if it uses a model class or `typed=True`, and as a string otherwise. Changing
-either rule would mix both forms in existing fields, which would break unique indexes, joins and older clients. So a
-filter is rewritten to match both forms. An operation by id can name only one form, so `StoredIds` first looks up which
-form the document's id has.
+The client stores a UUID as binary data if it uses a model class or `typed=True`, and as a string otherwise. The client
+cannot switch to a single form: existing fields would then hold a mix of both forms, which would break unique indexes,
+joins and older clients.
+
+So a filter is rewritten to match both forms. An operation by id can name only one form, so `StoredIds` first looks up
+which form the document's id has.
 
 A duration has two forms as well: seconds, and the ISO 8601 string that release 0.6.0 stored.
 """
@@ -132,8 +134,8 @@ def _both_forms(values: Iterable[Any]) -> list[Any]:
 def _forms_of(value: Any) -> list[Any]:
     forms = [to_builtin_types(value, encode_uuid), to_builtin_types(value, uuid_to_string)]
     if has_uuid(forms[0]):
-        # `has_uuid` also detects durations. No UUID objects are left in `forms[0]`, so it contains a duration: add the
-        # forms with ISO 8601 strings.
+        # `has_uuid` is true for durations as well as UUIDs. The UUIDs in `forms[0]` are already encoded, so it must
+        # have found a duration. Add the forms in which durations are ISO 8601 strings.
         forms += [*map(_with_iso_durations, forms)]
     return [*{encode(form): form for form in forms}.values()]
 
@@ -145,7 +147,8 @@ def _with_iso_durations(value: Any) -> Any:
         return [*map(_with_iso_durations, value)]
     if not isinstance(value, Seconds):
         return value
-    # Only pydantic models ever stored ISO 8601 durations (in release 0.6.0), so skip that form without pydantic.
+    # Only pydantic models ever stored durations as ISO 8601 strings (in release 0.6.0). So if this program has not
+    # imported pydantic, don't produce the string form.
     return serialize_like_pydantic(seconds_to_duration(value)) if sys.modules.get("pydantic_core") else value
 
 

@@ -12,7 +12,7 @@ The modules, from the top layer down. A command passes through them in this orde
     connection          splits bytes into messages; runs the commands of one client in order
     dispatcher          looks the command up, and checks its fields
     transaction_runner  begins, continues and aborts the command's transaction
-    admission           checks the client's privileges, and waits for the command's turn
+    admission           checks the client's privileges, and waits until quotas and load let the command start
     auditing            writes the audit log
     quotas              delays commands that are over a rate quota
     commands            the handlers; they call the same `Database` as the HTTP API

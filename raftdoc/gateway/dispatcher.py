@@ -92,7 +92,10 @@ from raftdoc.routing.requests import LatestWriteTime
 SYSTEM_PREFIX: Final = "system."
 FORMS_MAX: Final = 1024
 FORM_CHARS_MAX: Final = 512
-"""A command is cached only if its field names total at most this length. Drivers' commands use less than half."""
+"""The limit on the total length of a command's field names, above which its `PreparedCommand` is not cached.
+
+The commands that drivers send stay below half of this limit.
+"""
 TOO_FEW_NODES_ERROR: Final = {
     "code": UNSATISFIABLE_WRITE_CONCERN,
     "codeName": code_name_of(UNSATISFIABLE_WRITE_CONCERN),
@@ -289,8 +292,9 @@ class CommandDispatcher:
         if row.is_of_account:
             yield _mark_as_of_account
         if name not in READ_COMMANDS or name in CANCELLABLE_WRITE_COMMANDS:
-            # `_track_writes` makes a command report the time of its last write as its operation time. A read in a
-            # transaction must report the current time instead, even if beginning the transaction wrote something.
+            # `_track_writes` makes a command report the time of its last write as its operation time. Don't use it for
+            # a read in a transaction: that read must report the current time, even if beginning the transaction wrote
+            # something.
             yield _allow_cancellation if is_in_transaction and name in READ_COMMANDS else _track_writes
         # A transaction is always validated, because its writes are committed together, including those that did not
         # request the bypass.

@@ -135,7 +135,8 @@ class TransactionRunner:
         The command gets its own task only if it has to wait: see `routing.fast_path`.
 
         Raises:
-            Cancelled: replaces the response, or a transient error that would make the driver retry the transaction.
+            Cancelled: the command was cancelled. This error is raised in place of a successful response, and also in
+                place of a transient error, which would make the driver retry the transaction.
         """
         transaction = None
         try:
@@ -182,8 +183,8 @@ class TransactionRunner:
             transaction.is_snapshot_unused = False
             await self._join_transaction(command, transaction)
             if command.name == "getMore":
-                # Switch to a task now, because `getMore` must not suspend between checking that its cursor is idle and
-                # starting the batch.
+                # Move to an asyncio task now, because that move may suspend the coroutine. Later would be too late:
+                # `getMore` must not suspend between checking that its cursor is idle and starting the batch.
                 await ensure_task()
             answer = self._admission.handle_when_admitted(command, row)
             if not isinstance(answer, dict):

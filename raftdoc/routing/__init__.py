@@ -7,9 +7,9 @@
     retries        starts an operation again after a routing error
     router         sends a command to the leader of its group; read barriers
     authors        adds the author to a command, if its group keeps history
-    claims         obtains the permits that a write needs for unique indexes across shards
-    bindings       binds ids in their home shards, in a collection with a shard key
-    bind_batches   sends the BINDs of concurrent requests as one command
+    claims         reserves the keys that a write needs in unique indexes that span shards
+    bindings       records which shard stores each id, in a collection with a shard key
+    bind_batches   combines the commands that write those records (BINDs) for concurrent requests
     key_search     looks an idempotency key up in all groups, after a collection was recreated with another distribution
     dispatcher     runs an operation on a node that has the group: this one, or a peer
     rpc            the RPCs between nodes: encoding, client and server

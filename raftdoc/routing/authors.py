@@ -20,7 +20,8 @@ from raftdoc.statemachine.commands.ops import ATTRIBUTED_OPS, OP_OFFSET
 RECHECK_NS: Final = 60 * NS_PER_S
 """How often a node checks whether a group still requires commands to name their author.
 
-A node without a replica of the group checks by omitting the author, and resends the commands that are rejected.
+A node that has no replica of the group cannot look this up. It sends its commands without an author again, and resends
+them with the author if the group rejects them.
 """
 
 
@@ -28,7 +29,7 @@ class CommandAuthors:
     def __init__(self, node: Node) -> None:
         self._node = node
         self.groups: dict[GroupId, int] = {}
-        """The groups that need authors, each with the time at which to check that again."""
+        """Maps each group that requires authors to the time at which to check whether the group still does."""
 
     def require(self, group: GroupId) -> None:
         self.groups[group] = self._node.clock.now_ns() + RECHECK_NS

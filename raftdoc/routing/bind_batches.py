@@ -3,11 +3,13 @@
 In a collection with a shard key, a BIND records which shard stores the document with a given id. It goes to the id's
 *home*: the shard that the id hashes to.
 
-While a BIND is in flight, the next one for the same collection and home waits, and collects ids. So batches grow with
-the load, and a request that is alone waits only for the end of the event loop's iteration.
+While a BIND is in flight, the next BIND for the same collection and home shard waits, and collects the ids of the
+requests that arrive meanwhile. So batches grow with the load. If no BIND is in flight, a request waits only for the end
+of the event loop's current iteration.
 
-This is a fast path. If a batch fails, each of its requests sends a BIND of its own, which is safe because a BIND is
-idempotent. So a locked id, or a request that is cancelled or late, fails no other request.
+Batching is only a fast path. If a batch fails, each of its requests sends a BIND of its own, which is safe because a
+BIND is idempotent. So if one request has a locked id, is cancelled or misses its deadline, the other requests in its
+batch do not fail.
 """
 
 from __future__ import annotations
@@ -25,7 +27,8 @@ from raftdoc.statemachine.outcome import Outcome
 SHARED_IDS_MAX: Final = 16
 """A request with more ids than this for one shard sends its own BIND command instead of joining a batch.
 
-Otherwise the chunks of a bulk write would wait for each other.
+Batches for one shard are sent one at a time, so without this limit the chunks of a bulk write would wait for each
+other.
 """
 
 Sender: TypeAlias = Callable[[GroupId, bytes, int, bool], Awaitable[Outcome]]
@@ -69,8 +72,9 @@ class BindBatcher:
         home, name, shard_key = scope
         self._latest[scope] = batch
         try:
-            # Collect ids until the previous batch ends. If the shard is in another region, that would take too long, so
-            # wait for only one iteration of the event loop.
+            # Delay this batch until the previous batch has finished, so that other requests can add their ids
+            # meanwhile. If the shard is in another region, that delay would be too long, so wait for only one iteration
+            # of the event loop.
             await (asyncio.sleep(0) if previous is None or self._is_far(home) else previous.ended.wait())
             batch.is_sent = True
             outcome = await self._send(home, bind(name, shard_key, batch.places), batch.deadline_ns, False)
@@ -85,8 +89,10 @@ class BindBatcher:
 
 def _can_wait_for(batch: _Batch, places: Places, deadline_ns: int) -> bool:
     """Return whether a request may join `batch` or queue behind it, instead of sending its own BIND command."""
-    # One BIND can assign an id to only one shard. A request that disagrees with the unsent batch sends its own BIND,
-    # because queueing a new batch for each such request would delay all later requests.
+    # One BIND can assign an id to only one shard. So a request cannot join the unsent batch if that batch has one of
+    # its ids with a different shard key hash. Such a request sends its own BIND, because queueing a new batch for each
+    # such request would delay all later requests.
     has_rival = not batch.is_sent and any(batch.places.get(key, place) != place for key, place in places.items())
-    # Waiting for a batch has no timeout, so the batch's deadline must not be after the request's.
+    # A request waits for its batch without a timeout of its own. So the batch's deadline must not be later than the
+    # request's deadline.
     return not has_rival and batch.deadline_ns <= deadline_ns

@@ -91,17 +91,19 @@ class IdBinder:
         self._back_off = back_off
 
     async def bind(self, places: Places, *, is_patient: bool = True) -> dict[bytes, Binding | None]:
-        """Bind each id to the shard of its shard key hash in `places`, unless another shard already has its document.
+        """Bind each id to the shard that is wanted for it, unless another shard already has its document.
 
-        Return the resulting bindings. With `is_patient`, a move that is in progress gets one backoff to finish.
+        `places` maps each id to a shard key hash, which identifies the wanted shard. Return the resulting bindings.
+        With `is_patient`, if a document is being moved between shards, back off once to let the move finish.
         """
         found: dict[bytes, Binding | None] = {}
         attempt = 0
         while True:
             found |= await self._write_to_homes(places, self._bind)
             wrong = {key: old for key in places if (old := found[key]) and not self._is_settled(old, places[key])}
-            # A binding with a `target` belongs to a move between shards. Give the move until the next attempt to
-            # finish, because `settle` would abort a move that has not locked its document yet.
+            # If a binding has a `target`, its document is being moved to another shard. Don't settle such a binding on
+            # the first attempt, so that the move has time to finish: `settle` would abort a move that has not locked
+            # its document yet.
             due = {key: old for key, old in wrong.items() if attempt or old.target is None or not is_patient}
             settled = await self.settle(due, places) if due else {}
             found |= settled
@@ -111,9 +113,10 @@ class IdBinder:
             attempt += 1
 
     async def announce_moves(self, source: int, targets: Mapping[bytes, int]) -> dict[bytes, Binding]:
-        """Record in each id's binding that its document is about to move from the shard of `source` to its target.
+        """Record in each id's binding that its document is about to move to another shard.
 
-        `source` and the targets are shard key hashes. Ids whose documents have already left that shard are skipped.
+        Shards are identified by shard key hashes: `source` is the shard that the documents leave, and `targets` gives
+        each id's destination. An id is skipped if its document has already left the source shard.
         """
         found = await self.bind(dict.fromkeys(targets, source))
         own = {key: old for key, old in found.items() if old and self._is_settled(old, source)}
@@ -122,11 +125,13 @@ class IdBinder:
     async def settle(self, bindings: Mapping[bytes, Binding], wanted: Places) -> dict[bytes, Binding]:
         """Find out which shard has each id's document, and bind the id to that shard.
 
-        An id without a document is bound to its shard key hash in `wanted`, or else marked as vacant. Return the
-        resulting bindings, except those that another writer has changed meanwhile.
+        If no shard has the document, bind the id to the shard key hash that `wanted` gives for it. If `wanted` gives no
+        hash, mark the binding as vacant, which records that the document is absent. Return the resulting bindings,
+        except those that another writer has changed meanwhile.
         """
-        # Safety: ask the shard that a document may be leaving first, and the move's target second. The first shard
-        # responds only after the move has locked the document in the target, so the two cannot both report it absent.
+        # Safety: a document may be moving between shards, so the order of these requests matters. Query the source
+        # shard first, and the move's target second. The source responds only after the move has locked the document in
+        # the target, so the two shards cannot both report an existing document as absent.
         first = await self._revoke({key: old.place for key, old in bindings.items()}, bindings)
         targets = {key: old.target for key, old in bindings.items() if old.target is not None and key in first}
         second = await self._revoke(targets, bindings)
@@ -157,9 +162,10 @@ class IdBinder:
         return kept | await self.replace(changed)
 
     async def replace(self, bindings: Mapping[bytes, Binding], horizon_ms: int | None = None) -> dict[bytes, Binding]:
-        """Store each binding unless another writer has changed or renewed it since it was read. Return those stored.
+        """Store each binding, unless another writer has changed or renewed it since it was read.
 
-        If `horizon_ms` is given, delete the bindings instead, under the same condition.
+        Return the bindings that were stored. If `horizon_ms` is given, delete the bindings instead of storing them,
+        again only if no other writer has changed or renewed them.
         """
 
         def send(home: GroupId, own: Route) -> Awaitable[Outcome]:
@@ -184,9 +190,10 @@ class IdBinder:
         return RevocationResult(*self._check(outcome).data), outcome.time_ms
 
     async def _revoke(self, places: Mapping[bytes, int], bindings: Mapping[bytes, Binding]) -> dict[bytes, _Absence]:
-        """Make the shard that `places` gives for each id reject commands that carry the id's current binding.
+        """For each id, make one shard reject the commands that carry the id's current binding.
 
-        Return the ids for which that shard has no document.
+        `places` maps each id to the shard key hash that identifies this shard. Return the ids for which the shard has
+        no document.
         """
         by_shard, absences = dict[int, list[bytes]](), dict[bytes, _Absence]()
         for key, place in places.items():
@@ -214,7 +221,9 @@ class IdBinder:
         return {key: parse_binding(each) for key, each in found.bindings.items()}
 
     def _is_settled(self, binding: Binding, wanted: int | None) -> bool:
-        # `home` is 0 below cluster version 7. Bindings never change in those versions, so they need no settling.
+        # A binding is settled if no move is in progress and the binding names the wanted shard, if one is wanted.
+        # `binding.home` is 0 below cluster version 7. Bindings never change in those versions, so they are always
+        # settled.
         is_elsewhere = wanted is not None and self._number_of(wanted) != self._number_of(binding.place)
         return not binding.home or (binding.target is None and not is_elsewhere)
 

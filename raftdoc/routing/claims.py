@@ -56,7 +56,7 @@ class WantedUniqueKey(NamedTuple):
     """See `ClaimUpdate.owner_hash`."""
     place: int | None = None
     value_key: bytes | None = None
-    """The index key. It and `place`, the shard key hash, are set only if the unique index contains the shard key."""
+    """The index key. This field and `place` (the shard key hash) are set only if the index contains the shard key."""
 
     def to_update(self, cleared: Sequence[ClaimEntry] = (), beside: Sequence[ClaimEntry] = ()) -> ClaimUpdate:
         return ClaimUpdate(self.key, self.owner, cleared, beside, self.owner_hash, self.value_key)
@@ -164,15 +164,15 @@ class UniqueKeyClaimer:
         """Reserve each wanted key of a cross-shard unique index, or find the document that already has it.
 
         `changed` contains the keys that writes of the same transaction add to or remove from documents. Those documents
-        do not count as conflicts, because the caller knows at which write they have their keys.
+        do not count as conflicts here, because the caller knows which write adds or removes each key.
 
-        The `unprepared` shards hold no locks for the transaction, so one of their documents may have acquired a key
-        since they voted. Such a key is neither reserved nor reported as a duplicate. The caller must collect new votes,
-        and call again.
+        `unprepared` contains the shards that hold no locks for the transaction. A document in such a shard may have
+        acquired a wanted key since the shard voted. That key is neither reserved nor reported as a duplicate: the
+        caller must collect new votes from the shards, and call again.
 
-        `moving` contains the keys of the documents that the transaction moves between shards. Their shards report that
-        these keys depend on a prepared transaction, but that is the caller's own transaction, so the call must not wait
-        for it.
+        `moving` contains the keys of the documents that the transaction moves between shards. The shards report that
+        these keys depend on a prepared transaction. This method does not wait for that transaction, because it is the
+        caller's own.
 
         Raises:
             ClaimRetryNeeded: the reservations have expired, a shard lacks the index, or another write is taking a key.

@@ -61,14 +61,19 @@ class _SuspendedCoroutine(Generator[Any, None, T]):
         """`future` is what the coroutine is waiting for, or None after `asyncio.sleep(0)`."""
         self._coroutine, self._future = coroutine, future
         if future is not None:
-            # A coroutine sets this flag when it yields a future, and the receiver has to reset it.
+            # Reset the flag, as an asyncio task would. `await future` sets it when it yields the future, and asyncio
+            # expects the code that drives the coroutine to clear it.
             future._asyncio_future_blocking = False
 
     def __await__(self) -> Generator[Any, None, T]:
         return self._coroutine.__await__() if self._future is None else self
 
     def send(self, value: None) -> Any:
-        """First yield the future to the task, as the coroutine would have done. Then delegate to the coroutine."""
+        """Advance this awaitable. The awaiting task calls this method.
+
+        The first call hands the task the future that the coroutine is waiting for, as if the coroutine had just yielded
+        it. Later calls resume the coroutine.
+        """
         future, self._future = self._future, None
         if future is None:
             return self._coroutine.send(value)
@@ -82,7 +87,8 @@ class _SuspendedCoroutine(Generator[Any, None, T]):
 def start_eagerly(coroutine: Coroutine[Any, None, T]) -> MaybeAwaitable[T]:
     """Run a coroutine to its end or to its first suspension.
 
-    Until that suspension there is no current task, so `ensure_task` has to precede every timeout and task group.
+    Until that suspension, the coroutine runs outside any asyncio task. Timeouts and task groups need a task, so the
+    coroutine must await `ensure_task` before it uses either.
     """
     try:
         future = coroutine.send(None)

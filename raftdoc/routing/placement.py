@@ -133,9 +133,9 @@ class PlacementResolver:
     ) -> GroupId | None:
         """Guess which shard has a document, or return None if this node cannot tell.
 
-        The shard that the id hashes to records where the document is, and this reads the local replica of that shard.
-        Safety: the replica may lag. A document that is found in the guessed shard is the only one with its id, but a
-        miss proves nothing.
+        The shard that the id hashes to records which shard has the document. This method reads that record from the
+        local replica. Safety: the replica may lag, so the guess may be wrong. If the guessed shard has the document, it
+        is the only document with that id. If it does not, the document may still exist in another shard.
         """
         record, key = self._directory.database_record(database), id_key(id)
         if record is None or not record.parts or (request.bound_to or record).group != record.group:
@@ -287,7 +287,7 @@ class PlacementResolver:
         return record.parts[shard_of(hash_of(id_key(id), distribution.near), len(record.parts))]
 
     def distribution_in(self, record: DatabaseRecord, collection: str) -> Distribution:
-        """Like `distribution`, for a caller that has looked the database up."""
+        """Like `distribution`, but takes the database's catalog record instead of its name."""
         return self._distributions.get((record.group, collection), DEFAULT_DISTRIBUTION)
 
 

@@ -8,9 +8,11 @@ sees the change. The results of the work travel up in the request's `RequestRepo
     request.for_shard(group)                 a fork that runs in one group
     request.subrequest()                     a fork for a step: no idempotency key, and linearizable reads
 
-A fork has its own report. To show that report to the client, run the fork inside `request.merging`. A `RequestOwner`,
-such as a call of the HTTP API, replaces its request when the caller's rights are refreshed or the deadline moves. So do
-not keep `owner.request` in a variable or a closure across such a change.
+A fork has its own report. To merge that report into the one that the client sees, run the fork inside
+`request.merging`.
+
+A `RequestOwner`, such as a call of the HTTP API, replaces its request when the caller's rights are refreshed or the
+deadline moves. So do not keep `owner.request` in a variable or a closure across such a change.
 """
 
 from __future__ import annotations
@@ -83,7 +85,10 @@ class ConsistentSnapshot(NamedTuple):
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class RecentSnapshot:
-    """A snapshot of all shards at one time of the cluster clock. A shard's log index is looked up when first read."""
+    """A snapshot of all shards at one time of the cluster clock.
+
+    The log index that corresponds to that time is looked up for each shard when the shard is first read.
+    """
 
     layout: tuple[GroupId, int] = (CATALOG_GROUP, 0)
     """The database's primary shard, and the number of its shard layout, which each split increases."""
@@ -94,7 +99,7 @@ class RecentSnapshot:
     indexes: dict[GroupId, Index] = field(default_factory=dict)
     """For each group that has been read, the index of the last entry in the snapshot."""
     commits: set[bytes] = field(default_factory=set)
-    """The cross-shard transactions that had committed by `time`, but that a shard had only prepared by then."""
+    """The cross-shard transactions that had committed by `time`, although a shard still had them as prepared."""
     undecided: set[bytes] = field(default_factory=set)
     """The prepared transactions whose outcome has not been requested from the primary shard yet."""
     is_lasting: bool = False
@@ -145,7 +150,7 @@ class SummedCosts(FrozenRecord, frozen=True):
     keys_examined: int
     plan: Any
     index_name: str | None = None
-    """Always None. Index usage statistics are counted in each shard, so the sum names no index."""
+    """Always None, because index usage statistics are counted in each shard, not from the summed costs."""
 
 
 NO_COSTS: Final = SummedCosts(0, 0, None)
@@ -180,7 +185,10 @@ class RequestReport(Record, kw_only=True):
     scatter: Scatter | None = None
     """Set if a query or an update by filter was sent to all shards. Diagnostics report it."""
     extended_for_bytes: int = 0
-    """The largest size in bytes for which the deadline was extended. A retry after a split gets the same extra time."""
+    """The largest `byte_count` for which `Request.extended_for_size` has extended the deadline.
+
+    If the request is retried after a split, the retry uses this value to get the same extra time.
+    """
 
     def merge(self, other: RequestReport) -> None:
         """Add the report of a derived request to this one: its log indexes, staleness, costs and schema violations."""
@@ -326,7 +334,10 @@ class Request(FrozenRecord, frozen=True):
     slot: Slot = NO_SLOT
     """The client request's entry in admission control, which limits concurrency. Derived requests share it."""
     is_later_step: bool = False
-    """True if part of the client's request may have run already. Admission then neither queues nor drops this step."""
+    """True if part of the client's request may have run already.
+
+    Admission control then runs this step of the request without queueing or dropping it.
+    """
     command_report: RequestReport | None = None
     """If this is one statement of a MongoDB write command, the report of the whole command, for diagnostics."""
     label: str = ""
@@ -336,7 +347,10 @@ class Request(FrozenRecord, frozen=True):
     is_per_document: bool = False
     """True if the request uses transactions internally, although the caller did not ask for atomicity: see `Author`."""
     is_held: bool = False
-    """True if the request's changes are retained for undoing a migration. `check_may_hold` must have passed."""
+    """True if the change log must retain the request's changes, so that a migration can be undone.
+
+    `auth.permissions.check_may_hold` must have verified the caller's right to ask for this.
+    """
 
     @property
     def author_name(self) -> str:
@@ -358,7 +372,7 @@ class Request(FrozenRecord, frozen=True):
     def has_fresh_key(self) -> bool:
         """Whether the idempotency key is certain to be new, so that the primary shard has no record of it.
 
-        A shard can then check the key against its own records alone.
+        If so, a shard can detect a repeated request from its own idempotency records, without asking the primary shard.
         """
         return self.is_key_fresh and not self.report.is_key_registered
 
@@ -384,7 +398,7 @@ class Request(FrozenRecord, frozen=True):
     def extended_for_size(self, byte_count: int) -> Request:
         """Return a copy whose default timeout is extended in proportion to `byte_count`.
 
-        Repeated calls do not add up: the largest size decides.
+        The extensions of repeated calls do not add up: the total extension is the one for the largest `byte_count`.
         """
         more_ns = byte_count // MIB * REQUEST_TIMEOUT_MS_PER_MIB * NS_PER_MS - self.allowed_ns
         if more_ns <= 0 or self.deadline_max_ns <= self.deadline_ns:

@@ -8,9 +8,9 @@
     Moved (sharded)                the collection is distributed in another way     learn its distribution
     Moved (collection missing)     this is the first write to the collection        create the collection
 
-`run` handles the first three rows, and repeats the whole operation. `database.writes.owners` handles the last two.
-Neither repeats anything that may have had an effect. Failures of nodes are no routing errors: `router` resends a
-command, and `dispatcher` tries another node.
+`run` handles the first three rows, and repeats the whole operation. `database.writes.owners` handles the last two rows.
+Neither repeats anything that may have had an effect. The failure of a node is not a routing error, and is handled
+elsewhere: `router` resends a command, and `dispatcher` tries another node.
 """
 
 from __future__ import annotations
@@ -46,9 +46,10 @@ class RoutingRetries:
     def run_bound(
         self, operation: Operation[P, T], request: Request, database: str, /, *args: P.args, **kwargs: P.kwargs
     ) -> Coroutine[Any, Any, T]:
-        """Like `run`, but make the operation fail if another database takes over the name between its steps.
+        """Like `run`, but fail if the name `database` comes to refer to another database between the operation's steps.
 
-        Safety: the new database would lack the idempotency records of the earlier steps.
+        Safety: the operation must not continue in the new database, which lacks the idempotency records of the earlier
+        steps.
         """
         return self._repeat(operation, request, database, args, kwargs, binds=request.bound_to is None)
 

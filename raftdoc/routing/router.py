@@ -8,8 +8,9 @@ A shard may reject a command until other shards have reserved its unique keys (`
 are stored (`bindings`). The loop then takes those steps, and resends the command. A command that moves documents
 between shards runs as a two-phase commit, which `Router.commit_move` completes.
 
-A shard that a split has retired can answer a command with an idempotency key only with a stored outcome or a rejection.
-Once the primary shard has archived those outcomes, the command is sent to the primary shard instead.
+A shard that a split has retired executes no more commands that have an idempotency key. It can only return the stored
+outcome of an earlier attempt, or reject the command. Once the primary shard has archived the retired shard's stored
+outcomes, such a command is sent to the primary shard instead.
 """
 
 from __future__ import annotations
@@ -374,8 +375,8 @@ class Router:
         if database is None and request is not None:
             database = self._directory.database_name_of(group)
         while True:
-            # If the command was blocked by another writer's document lock, retry without a backoff. It has already
-            # waited at the leader, and later writers would overtake it.
+            # If the last attempt was blocked by another writer's document lock, retry without a backoff. The command
+            # has already waited at the leader, and during a backoff, writers that came later could take the lock first.
             is_held = last is not None and request is not None and is_held_error(last)
             if last is not None and not is_held:
                 receiver = self._destination_group(group, command)
@@ -464,8 +465,8 @@ class Router:
         """Obtain the missing prerequisite for which a shard has rejected a command.
 
         The prerequisite is one of: reservations of unique keys, the command's author, a search for its idempotency key
-        in the other groups, or the records of which shard stores its ids. Only the last of these yields routes to
-        attach.
+        in the other groups, or the bindings of its ids (the records of which shard stores each id). If bindings were
+        missing, return them as routes, which the caller must attach to the command. Otherwise return an empty list.
         """
         if isinstance(lack, list) or lack.code == UNCLAIMED:
             await _claim_unique_keys(claimer, group, lack)
@@ -510,7 +511,7 @@ class Router:
         return record
 
     def create_binder(self, record: DatabaseRecord, route: Route, deadline_ns: int) -> IdBinder:
-        """Return an `IdBinder` for the shards in `record`. It keeps using them even if a split replaces them."""
+        """Return an `IdBinder` for the shards in `record`. The binder does not switch to new shards after a split."""
         back_off = partial(self.back_off, deadline_ns=deadline_ns, last=Locked("another write is taking over an _id"))
         ask, bind = (
             partial(self._send_step, deadline_ns=deadline_ns),
@@ -519,9 +520,9 @@ class Router:
         return IdBinder(record.parts, route, ask, bind, back_off)
 
     async def _send_step(self, group: GroupId, command: bytes, deadline_ns: int, waits: bool = True) -> Outcome:
-        """Send an idempotent command that prepares for a client's write.
+        """Send an idempotent command that has to run before a client's write, such as a BIND.
 
-        That write has not been sent yet, so any error is marked as "not applied".
+        The client's write has not been sent yet, so any error is marked as "not applied".
         """
         with mark_errors_not_applied():
             return await self.write(group, command, deadline_ns, has_key=True, waits=waits)

@@ -30,7 +30,7 @@ class DatabaseTemplate:
         # Use `exact`, so that every value keeps its type when it is read and written back.
         database = database.with_options(exact=True)
         self._info = database.info()
-        # Skip the journal of steps, which the runner needs only while a migration is unfinished.
+        # Don't copy the journal of migration steps. The migration runner needs it only while a migration is unfinished.
         self._collections = [
             _read_collection(database, info) for info in database.collections() if info.name != STEPS_COLLECTION
         ]
@@ -43,11 +43,12 @@ class DatabaseTemplate:
         exact = database.with_options(exact=True)
         for collection in self._collections:
             _fill_collection(exact, collection)
-        # Indexes come after all collections, because a text index can read its synonyms from another one.
+        # Create the indexes only after all collections, because a text index can read its synonyms from another
+        # collection.
         for collection in self._collections:
             if collection.indexes:
                 exact[collection.name].create_indexes(collection.indexes)
-        # Copy the change log's settings only if the log is permanently on (`always`). Otherwise it is on only
+        # Copy the change log's settings only if the log is permanently on (`always`). A log without `always` is on only
         # temporarily, because a migration ran a transaction.
         if (changes := self._info.get("changes")) and changes["always"]:
             database.keep_changes(changes["keep"], old=changes["old"], history=changes.get("history"))

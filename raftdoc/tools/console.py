@@ -49,7 +49,8 @@ def program_command() -> str:
 def show(text: str, *, flush: bool = False) -> None:
     """Print text unchanged.
 
-    Use `flush` only for progress output. Flushing a closed pipe raises before the command can return its exit code.
+    Use `flush` only for progress output. If the output is a closed pipe, flushing raises an error, and the command
+    never returns its own exit code.
     """
     print(text, flush=flush)
 

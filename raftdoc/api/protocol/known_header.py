@@ -51,7 +51,8 @@ class CachedHeader:
         self.fields = fields = read_fields(message.header)
         """The header fields that raftdoc reads. Do not modify them, because other requests share them."""
         if b"content-length" in fields:
-            # Blank the cached value, because it varies between requests. Readers must use `Header.length`.
+            # Blank the cached Content-Length, because the requests that share this object can have different lengths.
+            # Code that needs the length must read `Header.length`.
             fields[b"content-length"] = b""
         if message.version == "1.0":
             # An HTTP/1.0 client does not understand 100 Continue (RFC 9110, 10.1.1).

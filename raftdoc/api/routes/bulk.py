@@ -110,8 +110,8 @@ class InsertRoutes(Resource):
 
         def parse(body: bytes) -> tuple[DocumentId, bytes, bool]:
             parsed = self._parse(body)
-            # The database may not alter a generated id if the idempotency key can be reused after it expires. A repeat
-            # of the request must then get the same id again.
+            # The last item is `may_vary_id`. It is False if the idempotency key is of a kind that can be reused after
+            # it expires, because a request that is repeated with such a key must get the same generated id again.
             return *identify(parsed, 0), parsed.id is None and (key is None or not can_be_reused(key))
 
         return parse

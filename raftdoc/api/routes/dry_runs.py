@@ -147,9 +147,9 @@ def _build_search_body(plan: UpdatePlan, search: JsonObject) -> JsonObject:
     if "exact_filter" in body and "exact_filter" in search:
         search = search | {"exact_filter": {"$and": [body["exact_filter"], search["exact_filter"]]}}
     if plan.spec.own_filter is not None:
-        # The caller's grants may narrow the search to one shard, but the commit checks the caller's original filter on
-        # all shards, so it needs a log position for each. Setting `pending`, even to an empty list, makes the read
-        # return a position for every shard.
+        # Make the search return a log position for every shard: setting `pending`, even to an empty list, has that
+        # effect. The caller's grants may narrow the search to one shard, but the commit checks the caller's original
+        # filter on all shards, and needs a log position for each shard to do so.
         body["pending"] = []
     return body | search
 
@@ -193,10 +193,11 @@ def _format_writes(collection: str, plan: UpdatePlan, effects: list[DocumentEffe
 
 
 def _build_operator_fields(plan: UpdatePlan, first: DocumentEffect, level: int) -> JsonObject | None:
-    """Return the fields of an `update` write with the original operators, or None to send the new documents instead.
+    """Return the fields of an `update` write that repeats the request's update operators, such as `$set`.
 
-    Operators are preferred because they are usually far smaller than the documents. They are evaluated again at the
-    commit, so `$currentDate` gets the commit's time, which a validator or a grant may require.
+    Return None if the write must carry the whole new document instead. Operators are preferred because they are usually
+    far smaller than the documents. Operators are also evaluated again at the commit, so `$currentDate` gets the
+    commit's time, which a validator or a grant may require.
     """
     spec = plan.spec
     filter = spec.filter if spec.own_filter is None else spec.own_filter

@@ -108,8 +108,9 @@ class LiveRoutes(Resource):
         ),
     )
     async def follow_queries(self, call: Call) -> Reply:
-        # Create the `Cancellation` now instead of when an administrator cancels the request. Requests are immutable, so
-        # the stream, which keeps this request object, would never see one that is added later.
+        # Attach a `Cancellation` to the request now, instead of when an administrator cancels the request. A `Request`
+        # is immutable and the stream keeps this request object, so the stream would never see a `Cancellation` that is
+        # attached later.
         call.request = request = call.request._replace(cancellation=call.request.cancellation or Cancellation())
         database = validate_database_name(call.parameters[0])
         queries, tags = await self._parser.parse(

@@ -45,10 +45,11 @@ async def read_and_compare(
     *,
     can_read_snapshot: bool,
 ) -> T:
-    """Run a read, and set its `Raftdoc-Snapshot` header. Without a `token`, it is the first read of a transaction.
+    """Run a read of a transaction, and set the `Raftdoc-Snapshot` header of its response.
 
-    `checks_of` returns the checks that validate a result, or None if there are no such checks. It is called with None
-    if the collection is missing. `can_read_snapshot` says whether `read` supports `Request.at`.
+    `token` names the transaction's snapshot, and is None for the transaction's first read. `checks_of` takes the read's
+    result, or None if the collection is missing. It returns the checks that validate that result, or None if there are
+    no such checks. `can_read_snapshot` says whether `read` supports `Request.at`.
     """
     name, snapshots = call.parameters[0], database.transaction_snapshots
     call.request = call.request._replace(is_validated=True)
@@ -66,7 +67,8 @@ async def read_and_compare(
     async def report(result: T | None) -> None:
         snapshot, checks = known, checks_of(result) if known else None
         if snapshot and checks is not None and not snapshots.holds_at(call.request, name, snapshot, checks):
-            # A write came between the snapshot and the read. A first read can still use a later snapshot.
+            # A write between the snapshot and the read may have changed the result. If this is the transaction's first
+            # read, no other read depends on the snapshot yet, so try a newer snapshot.
             snapshot = await snapshots.take_from_local_shards(call.request, name) if token is None else ()
             snapshot = snapshot if snapshots.holds_at(call.request, name, snapshot, checks) else ()
         if snapshot and checks is not None:
@@ -88,7 +90,7 @@ async def read_and_compare(
 
 
 async def _read_in_snapshot(call: Call, snapshot: Snapshot, read: Callable[[Request], Awaitable[T]]) -> T:
-    # Set the header first, because the error for a missing collection carries it too.
+    # Set the header before reading, so that the error response for a missing collection has the header too.
     call.snapshot_header = _format_header(format_snapshot(snapshot))
     return await read(call.request._replace(at=snapshot))
 

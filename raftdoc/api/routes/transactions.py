@@ -234,18 +234,18 @@ class TransactionRoutes(Resource):
     def _mark_changed_rights(self, call: Call, checked: list[TransactionCheck]) -> list[TransactionCheck]:
         """If the caller's rights may have changed since the transaction's reads, flag that in each commit check.
 
-        Safety: a check normally ignores changes to documents that the caller's row filter hides. But the filter depends
-        on token claims and lookups, and a query may have seen such documents under the old values. A flagged check does
-        not use the row filter.
+        Safety: a commit check normally ignores changes to documents that the caller's row filter hides. But the row
+        filter depends on token claims and lookup results. If those values have changed, the transaction's queries may
+        have seen documents that are hidden now. So a flagged check does not apply the row filter.
         """
         if (caller := call.request.caller) is None:
             return checked
         if sent := _PREFERS_RIGHTS.search(call.header(b"prefer")):
             has_changed = sent[1] != digest_bound_values(caller)
         else:
-            # The client sent no digest of its rights, so assume that they have changed. Don't assume that in a sharded
-            # database: the row filter may have confined the query to one shard, and a check that ignores the filter
-            # would then fail on every retry.
+            # The client sent no digest of its rights. If the rights depend on lookups, assume that they have changed,
+            # but only in an unsharded database. In a sharded database, the row filter may have confined the query to
+            # one shard, and a check that ignores the row filter would then fail on every retry.
             record = self._database.record_of(call.parameters[0])
             has_changed = bool(caller.rights.bindings) and record is not None and not record.parts
         return (

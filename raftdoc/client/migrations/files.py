@@ -187,7 +187,10 @@ def _list_keys(name: str, checksum: str | None) -> list[tuple[str | None, str | 
 
 
 def _parse_title(name: str) -> str:
-    """Return a file's name without its number. The underscore is kept, so that a title never equals a full name."""
+    """Return the title of a migration file: its name without the leading number.
+
+    The title keeps the underscore that follows the number, so that a title never equals another file's full name.
+    """
     return name.lstrip(digits)
 
 

@@ -38,7 +38,11 @@ Report: TypeAlias = Callable[[str], None]
 
 LEASE_S: Final = 10.0
 TIMEOUT_S: Final = 120.0
-"""Of each request and transaction. It outlasts a failover, and the search of a backfill for its next documents."""
+"""The timeout of each request and transaction of a migration.
+
+It is long enough for a failover, and for a backfill (an update or deletion of many documents) to search for its next
+documents.
+"""
 ERROR_CHARACTERS_MAX: Final = 2000
 """The longest error message in a migration's record. An exception can quote more data than fits in a document."""
 
@@ -151,8 +155,8 @@ async def _run_file(file: MigrationFile, id: str, database: AsyncDatabase, lease
     report(f"{file.name}: running")
     plain = _with_plain_json(database)
     hold = await place_hold(plain)
-    # Label the migration's writes only if the database retains them, for an undo (`hold`) or as history. Otherwise the
-    # cluster may still have nodes of release 0.6.0, which reject labels.
+    # Label the migration's writes only if the database retains them, for an undo (`hold`) or as history. If the
+    # database does neither, the cluster may still have nodes of release 0.6.0, and those nodes reject labels.
     label = build_label(id) if hold or ((await plain.info()).get("changes") or {}).get("history") else None
     # Most of the migration's writes are committed through `lease.database`, so that handle needs the label.
     lease.database = lease.database.with_options(label=label, hold=bool(hold))
@@ -216,7 +220,10 @@ async def store_record(lease: Lease, record: Document) -> None:
 async def _record_failure(
     lease: Lease, record: Document, failure: MigrationFailed, definitions: DefinitionRecorder
 ) -> None:
-    """Store the error for `--status` and the admin page, with a short timeout because the cluster may be down."""
+    """Store the error in the migration's record, where `--status` and the admin page find it.
+
+    The write has a short timeout, because the cluster may be down.
+    """
     error = failure.detail.encode(errors="backslashreplace").decode()[:ERROR_CHARACTERS_MAX]
     try:
         async with asyncio.timeout(LEASE_S):
@@ -227,7 +234,7 @@ async def _record_failure(
 
 
 async def call_with_database(up: Callable[[Any], object], handle: AsyncDatabase) -> None:
-    """Await `up(handle)`, or call a plain function in a thread, with a blocking handle."""
+    """Call a migration's `up`. An async `up` is awaited; a plain one runs in a thread and gets a blocking handle."""
     if iscoroutinefunction(up):
         await up(handle)
         return

@@ -40,9 +40,9 @@ A backfill is a migration's update or deletion of many documents. It runs in chu
 and pauses after each chunk for as long as the chunk took.
 """
 CHUNK_OVERHEAD_FACTOR: Final = 4
-"""The time that a chunk spends on network round trips, as a multiple of the duration of an empty transaction.
+"""Estimates a chunk's network time: this factor times the measured duration of an empty transaction.
 
-The round trips take about 3 times that duration, and 1 is added for jitter.
+A chunk's round trips take about 3 times as long as an empty transaction. The factor is 1 higher to allow for jitter.
 """
 CHUNK_DOCUMENTS_FIRST: Final = 16
 CHUNK_DOCUMENTS_MAX: Final = 1000

@@ -52,8 +52,8 @@ class CollectionWrites:
             else:
                 is_found = orjson.dumps(id) in existing or await self._documents.exists(id)
                 if kind == "update" and not is_found and not is_upsert:
-                    # This update is not buffered, so the commit will never validate it. Send it as a dry run, which
-                    # raises if the update is invalid.
+                    # An update of a missing document is not buffered, so the commit will never validate it. Send the
+                    # update as a dry run anyway, so that an invalid update still raises an error.
                     await self._write_if_matches(kind, fields | {"filter": {}})
         if not is_found and not is_upsert:
             return {"status": 404, "_id": id, "error": NO_DOCUMENT}

@@ -44,7 +44,8 @@ CLUSTER_ROLES: Final[Mapping[str, str]] = MappingProxyType(
         "writeAnyDatabase": "write",
         "clusterMonitor": "monitor",
         "monitor": "monitor",
-        # raftdoc's `backup` role can see operations, logs and settings. MongoDB's cannot, so it maps to read access.
+        # Map MongoDB's `backup` role to plain read access. raftdoc's own `backup` role would grant too much: it can
+        # also see operations, logs and settings, which MongoDB's role cannot.
         "backup": "read@*",
         "backupAndMonitor": "backup",
     }
@@ -142,7 +143,7 @@ def require_roles(command: MongoCommand, roles: tuple[str, ...]) -> tuple[str, .
 
 
 def check_revocable(revoked: Iterable[str], held: Sequence[str]) -> None:
-    """Reject revoking a role that the user has only in the form of a broader role.
+    """Reject revoking a role if the user does not have that role, but has a broader role that includes it.
 
     Releases up to 0.6.0 stored some roles as broader ones, for example `readWrite` as `owner`. Safety: without this
     check, revoking `readWrite` from such a user would succeed but remove no rights.

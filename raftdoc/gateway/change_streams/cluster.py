@@ -83,7 +83,10 @@ def find_cluster_holder(command: MongoCommand) -> TokenHolder:
 
 
 def extract_database_position(position: bytes, database: str) -> bytes | None:
-    """Extract one database's position from a cluster-wide position. Return None if the database was created later."""
+    """Extract one database's position from a cluster-wide position.
+
+    Return None if the database was created after the cluster-wide position was recorded.
+    """
     return dict(_decode_position(position).values()).get(database)
 
 

@@ -173,7 +173,10 @@ class ChangeStream:
         )
         self._holder = self._source.find_holder(command)
         self._delivered_fragments = ""
-        """If the stream resumes within a split event, the last delivered fragment (`ResumeToken.fragment`)."""
+        """Set if the stream resumes in the middle of an event that was split into fragments.
+
+        It names the last fragment that the client has already received: see `ResumeToken.fragment`.
+        """
         self._collation = parse_body_collation(command.with_collation({}))
         self._options = self._parse_options(pipeline)
         if isinstance(self._source, DatabaseSource) and self._collation is None:
@@ -218,10 +221,10 @@ class ChangeStream:
             raise CommandRefused(detail, CHANGE_STREAM_HISTORY_LOST) from None
 
     async def _find_position(self, command: MongoCommand, token: ResumeToken) -> bytes:
-        """Return the position after a token, which may be from a stream with a wider or a narrower scope.
+        """Return this stream's position for a resume token, which may come from a stream with a different scope.
 
-        The databases that both streams cover resume at their exact position. The other databases start at the token's
-        time.
+        The token's stream may have been wider or narrower than this one. A database that both streams cover resumes at
+        its exact position. Any other database starts at the token's time.
         """
         source = self._source
         if token.database == ANY_DATABASE and not isinstance(source, ClusterSource):
@@ -331,8 +334,9 @@ class ChangeStream:
 
     async def _enqueue_events(self, command: MongoCommand, wait_ms: int, ends: LogEnds) -> bool:
         """Read the next events into the queue, and return whether the stream is still before `ends`."""
-        # Writes with a time before `settled` should be in the log by now: a write gets its time before it commits, and
-        # is in flight for at most one request timeout.
+        # `settled` is the time up to which an idle stream may claim to have read. All writes with an earlier time
+        # should be in the log by now: a write gets its time before it commits, and is in flight for at most one request
+        # timeout.
         settled = first_operation_time_at(max(0, self._database.wall_ms() - REQUEST_TIMEOUT_MS))
         changes = await self._read_source(command, wait_ms, ends)
         events = self._select_reportable_events(changes.events)
@@ -450,9 +454,9 @@ class ChangeStream:
     ) -> list[_QueuedEvent]:
         """Number and encode the fragments of an event, except those that were delivered before the stream resumed.
 
-        Only the last fragment gets the event's own resume token, `last`. The others get the token from before the
-        event, marked with `revision.number`. A stream that resumes there reads the event again and skips what was
-        delivered.
+        Only the last fragment gets the event's own resume token, `last`. Each other fragment gets `previous`, the token
+        from before the event, with the suffix `<revision>.<fragment number>`. A stream that resumes from such a token
+        reads the event again, and skips the fragments up to that number.
         """
         shown: list[_QueuedEvent] = []
         for number, fields in enumerate(fragments, 1):

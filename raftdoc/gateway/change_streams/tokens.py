@@ -3,8 +3,8 @@
     0x82 | operation time (8 B) | msgpack [database, collection, position, fragment]        in hexadecimal
 
 The first nine bytes are as in MongoDB, because connectors read the time from them. Only `position` is encrypted.
-`database` and `collection` name the stream that issued the token. A stream with a wider or narrower scope needs them
-to decrypt the position. Forging them gives a reader no additional access.
+`database` and `collection` name the stream that issued the token. A stream with a wider or narrower scope needs these
+two names to decrypt the position. A reader gains no access by forging the names.
 
 Up to cluster version 6, a token was only the position as the HTTP API encodes it, plus `.fragment` for a split event.
 """
@@ -29,7 +29,10 @@ _TIMED_TOKEN_PATTERN: Final = re.compile(r"82([0-9A-F]{16})((?:[0-9A-F]{2})+)")
 
 class ResumeToken(NamedTuple):
     time: int
-    """The event's `clusterTime`. Between events, an estimate of how far the stream has read. 0 if unknown."""
+    """The event's `clusterTime`, or 0 if the time is unknown.
+
+    In a token that belongs to no event, this is an estimate of the time up to which the stream has read.
+    """
     database: str
     """The database of the stream that issued the token. Empty in a token from cluster version 6."""
     collection: str | None

@@ -229,8 +229,9 @@ class CommitCommands:
                 detail = f"the commit cannot check a filter of the transaction: {error.detail}"
                 raise InvalidQuery(detail, pointer="", mongo_code=error.mongo_code) from None
             if isinstance(error, SchemaViolation) and len(transaction.times_ms) == STATEMENT_TIMES_MAX:
-                # Don't report this as a retryable conflict. The transaction keeps only its last STATEMENT_TIMES_MAX
-                # `$$NOW` values. If the validator needed an earlier value, every retry would fail too.
+                # Don't report this schema violation as a retryable conflict. The transaction remembers only the last
+                # STATEMENT_TIMES_MAX values of `$$NOW` that its statements used, and that list is full. If the
+                # validator needed an earlier value, every retry would fail too.
                 raise
             # Every write was valid when it was buffered, so this is a conflict with another client.
             transaction.shared.change_logs.pop(transaction.database, None)

@@ -63,7 +63,10 @@ class CommandUsageStats:
         self.received_bytes = 0
         self.sent_bytes = 0
         self._untimed: Counter[str] = Counter()
-        """Counts the commands that are not in `latencies`, by name. The empty name is for commands that never ran."""
+        """Counts the commands that are not in `latencies`, by name.
+
+        Commands that needed no login, or that were rejected before they ran, are counted under the empty name.
+        """
         self._further_statements: Counter[str] = Counter()
         """Counts the statements beyond the first in each command, by command name."""
         self.latencies: Latencies = defaultdict(LatencyTotal)

@@ -356,7 +356,10 @@ class MongoCommand:
 
 
 class _CommandPart(MongoCommand):
-    """A copy of a command that does part of the command's work. It shares the original's `request` attribute."""
+    """A copy of a command, used to run one part of the command's work.
+
+    Reading or setting the copy's `request` reads or sets the `request` of the original command.
+    """
 
     __slots__ = ("_whole",)
 

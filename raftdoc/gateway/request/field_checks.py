@@ -47,9 +47,9 @@ _COLLECTION_COMMANDS: Final = frozenset(
 
 
 def check_envelope(command: str, body: Body) -> None:
-    """Reject a command that names no database, or has JavaScript code in a field that is read.
+    """Reject a command that names no database, or that has JavaScript code in a field that the gateway reads.
 
-    `Code` subclasses `str`, so it could be mistaken for a name.
+    BSON's JavaScript type, `Code`, is a subclass of `str`, so a handler could mistake such a value for a name.
     """
     # The error for an unsupported command, such as mapReduce, is more helpful: it names the alternative.
     for name, value in body.items() if command not in COMMAND_ALTERNATIVES else ():
@@ -84,8 +84,9 @@ def select_checks(name: str, body: Body, known: frozenset[str]) -> Iterator[Comm
     try:
         check_types(body, kinds)
     except CommandRefused:
-        # These steps are cached for all commands with the same value types. Yield the check instead of this error, so
-        # that each command's error message quotes its own value.
+        # A value has the wrong type. Yield a step that repeats the type check, instead of a step that raises this
+        # error. The steps are cached and reused for all commands with the same value types, and each command's error
+        # message must quote that command's own value.
         yield lambda command: check_types(command.body, kinds)
     if "hint" in body:
         yield lambda command: check_hint(command.body["hint"])

@@ -185,8 +185,8 @@ class TransactionRegistry:
     def release_holds(self, command: MongoCommand) -> None:
         """Release a transaction's advisory document locks, after its commit or abort command was rejected.
 
-        The locks would only block other writers: the driver either gives the transaction up, or retries on another
-        node.
+        Keeping the locks would only block other writers, because the driver will now either abandon the transaction or
+        retry on another node.
         """
         found = self.find(command)
         if found is not None:
@@ -235,9 +235,10 @@ def begin_write(
     command: MongoCommand,
     collection: str,
 ) -> StatementBuffer:
-    """Return the buffer for one write statement.
+    """Return the buffer for one write statement of a transaction.
 
-    Also install the check that lets the transaction's document locks expire once the driver has gone.
+    Also set `transaction.has_driver`, the callback that reports whether the driver is still using the transaction. Once
+    the driver has gone, the transaction's document locks can expire.
     """
     transaction.check_database(command.database)
     transaction.keeps_order.setdefault(collection, is_ordered_by_default(command, collection))
@@ -245,9 +246,9 @@ def begin_write(
         # Give the request a barrier cache, so that all statements of the command share their read barriers.
         command.request = command.request._replace(barriers={})
     connection = command.session
-    # Remember the catalog leader's term, to detect a failover. After a failover, a replica set driver sends even its
-    # abort to the new primary, but leaves the old connection open. So on a secondary, an open connection does not prove
-    # that the driver is still using the transaction.
+    # Remember the catalog leader's term, so that `is_driver_alive` can detect a failover. After a failover, a replica
+    # set driver sends all commands, even an abort, to the new primary, but leaves its old connection open. So on a node
+    # that is not the primary, an open connection does not prove that the driver is still using the transaction.
     term = database.catalog_leader()[1] if settings.mongo_replica_set else None
 
     def is_driver_alive() -> bool:

@@ -328,8 +328,9 @@ class StatementRunner:
                 return await self._write_creating(command, collection, change, is_upsert=is_upsert)
             except TRANSIENT_ERRORS as error:
                 # As in MongoDB, keep retrying a statement that an open transaction blocks, until the command's
-                # deadline. A blocked update with several steps reports an unknown outcome instead of "not applied".
-                # Retry such an update only if it has an idempotency key, which keeps it from being applied twice.
+                # deadline. If the blocked statement is an update with several steps, its error reports an unknown
+                # outcome instead of "not applied". Retry such an update only if it has an idempotency key, which keeps
+                # it from being applied twice.
                 is_held = is_held_error(error) or (request.idempotency is not None and HELD_DETAIL in error.detail)
                 is_waiting = is_held and isinstance(error, DeadlineExceeded) and request.deadline_ns < end_ns
                 is_unknown |= error.outcome == "unknown"

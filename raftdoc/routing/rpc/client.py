@@ -78,7 +78,10 @@ class RpcClient:
         self._byte_count = 0
         """The total size of the long responses that are arriving."""
         self._sweep: asyncio.TimerHandle | None = None
-        """One timer for all deadlines. Nearly all RPCs finish in time, so per-RPC timers would just be cancelled."""
+        """The single timer that times out all expired RPCs.
+
+        RPCs have no timers of their own: nearly all RPCs finish in time, so such timers would only be cancelled.
+        """
         self._sweep_ns = inf
         node.register_handler(ResponsePiece, self._on_response_piece)
         node.is_calling = self._is_calling
@@ -164,7 +167,8 @@ class RpcClient:
         self._sweep = self._loop.call_later((at_ns - self._node.clock.now_ns()) / NS_PER_S, self._time_out_expired)
 
     def _time_out_expired(self) -> None:
-        # The event loop has its own clock, so the timer can fire slightly early by the node's clock.
+        # Treat the sweep's scheduled time as reached. The event loop has its own clock, so the timer can fire slightly
+        # early by the node's clock.
         now_ns = max(self._node.clock.now_ns(), int(self._sweep_ns))
         self._sweep, self._sweep_ns = None, inf
         later = []

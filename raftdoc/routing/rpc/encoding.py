@@ -137,8 +137,8 @@ def _encode_snapshot(at: RecentSnapshot | PastTime) -> MsgpackValue:
     if isinstance(at, PastTime):
         return {"past": at.time}
     if not at.time:
-        # In an unsharded database, a log index identifies the snapshot. If there is none yet, send a placeholder,
-        # because an empty list means "read the current state".
+        # In an unsharded database, a log index identifies the snapshot. If the snapshot has no log index yet, send a
+        # placeholder index, because an empty list would mean "read the current state".
         return [*at] or [(CATALOG_GROUP, 0)]
     return {"recent": (at.layout, at.time, at.is_time_final, [*at], sorted(at.commits), at.is_lasting)}
 

@@ -49,7 +49,10 @@ class KeyedOperation(NamedTuple):
 
 
 def draw_keyed_operation(random: Random, first_id: int, mark: int) -> KeyedOperation:
-    """Draw an operation on one of a few ids. Callers raise `first_id` steadily, so that the histories stay short."""
+    """Return a random operation on one of the ACTIVE_ID_COUNT ids that start at `first_id`.
+
+    Callers increase `first_id` steadily, so that each id's history of operations stays short.
+    """
     f = random.choice((INSERT, INSERT, APPEND, APPEND, MOVE, MOVE, DELETE, READ, READ))
     number = first_id + random.randrange(ACTIVE_ID_COUNT)
     tenant = random.randrange(TENANT_COUNT)

@@ -98,7 +98,10 @@ class DurableLogState:
 
 
 class MemoryDisk:
-    """The log's files and the engine of one machine, with the faults that all simulation levels inject."""
+    """The disk of one simulated machine: its log files and its storage engine, both in memory.
+
+    It implements the disk faults that all levels of the simulation inject.
+    """
 
     def __init__(self, engine: MemoryEngine, segment_bytes: int, log_bytes_max: int) -> None:
         self.files = MemoryFiles(capacity_bytes=CAPACITY_BYTES, auto_settle=False)

@@ -51,8 +51,8 @@ class DriverListClient(ListClient):
             self.database = SHARED_NAME
 
     async def _run_operation(self) -> None:
-        # Skip these queries if the cluster has old nodes: until the upgrade, a default query has no cross-shard
-        # snapshot.
+        # Don't query all lists if the cluster has nodes of an older release. Until the cluster is upgraded, a query
+        # with the default consistency does not read all shards from one snapshot.
         if not self._plan.old_count and self._random.random() < QUERY_PROBABILITY:
             await self._query_all_lists()
             return

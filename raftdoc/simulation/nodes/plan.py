@@ -141,7 +141,10 @@ class NodeRunPlan:
     has_local_unique_index: bool = False
     """Whether, in the database that the run splits, the unique index contains the shard key."""
     keyed_client_count: int = 0
-    """The number of additional clients of a keyed collection in that database. Its other collections then get keys."""
+    """The number of additional clients of a collection with a shard key, in the database that the run splits.
+
+    If non-zero, the other collections of that database are given a shard key too.
+    """
     search_client_count: int = 0
     """The number of additional clients of a collection with a search index."""
     unique_client_count: int = 0

@@ -218,7 +218,8 @@ class ShardedListClient(ShardedClientBase, ListClient):
 
     async def _read_all_lists(self) -> None:
         """Read all lists with one query. A query with a strict snapshot is recorded as a read-only transaction."""
-        # With old nodes, always use a strict snapshot: until the upgrade, a default query has no cross-shard snapshot.
+        # If the cluster has nodes of an older release, always request a strict snapshot. Until the cluster is upgraded,
+        # a query with the default consistency does not read all shards from one snapshot.
         may_be_default = not self._plan.old_count
         f = QUERY if may_be_default and self._random.random() < DEFAULT_QUERY_PROBABILITY else "txn"
         invoked = self._record_invocation(f, LISTS_NAME, [["r", key, None] for key in self.lists])

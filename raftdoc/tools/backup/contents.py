@@ -117,8 +117,9 @@ class BackupReplayer:
     def _apply_run(self, name: str, records: list[Record]) -> None:
         if all(record.document is not None for record in records):
             keys = [id_key(check_id(record.id)) for record in records]
-            # Take a fast path if all documents are new. Only a query can tell: even if the ids ascend, a document may
-            # have moved between shards, and so have appeared earlier in another shard's records.
+            # Take a fast path if none of these documents has been seen before. That takes a query, because ascending
+            # ids do not prove it: a document that has moved between shards may already have appeared in another shard's
+            # records.
             query = f"SELECT 1 FROM documents WHERE collection = ? AND id IN ({','.join('?' * len(keys))})"
             is_known = self._store.execute(query, (self._collection_number(name), *keys)).fetchone() is not None
             if not is_known and len({*keys}) == len(keys):

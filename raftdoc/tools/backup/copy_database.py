@@ -139,8 +139,8 @@ async def _make_initial_copy(
 ) -> DatabaseCopy:
     """Make and return the initial copy, which is a consistent snapshot of the source database.
 
-    An interrupted attempt is resumed if the source's change log still has all changes since then. If an earlier attempt
-    has already copied all documents of a different source database, this fails rather than overwrite them.
+    Resume an interrupted attempt if the source's change log still has all changes since that attempt. If an earlier
+    attempt has already copied all documents of a different source database, fail instead of overwriting that copy.
     """
     note, reader = await new.left(), BackupReader(client, database, crosses_splits=True)
     state = CopyCheckpoint(await reader.cluster_id(), database, parts)

@@ -558,7 +558,10 @@ class NewDatabase:
             await self._send_call("DELETE", path)
 
     async def _rename(self, collection: str, to: str) -> None:
-        """Rename a collection. NotFound means that an earlier attempt has renamed it, as nobody else writes here."""
+        """Rename a collection, and ignore NotFound.
+
+        Nobody else writes to this database, so a missing collection means that an earlier attempt has renamed it.
+        """
         self._made.discard(collection)
         body = orjson.dumps({"to": to, "drop_target": True})
         with suppress(NotFound):

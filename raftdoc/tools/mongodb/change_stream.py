@@ -143,7 +143,8 @@ class ChangeStream:
     def _token_time(self) -> Timestamp | None:
         """Return the cluster time in the resume token, or None if the server is raftdoc's MongoDB gateway.
 
-        The gateway never delays events, so there is no need to wait until its token reaches a given time.
+        The caller uses this time to wait until a MongoDB stream has caught up. The gateway never delays events, so that
+        wait is not needed for the gateway.
         """
         found = _TOKEN_TIME_PATTERN.fullmatch(str((self._token or {}).get("_data")))
         return None if found is None else Timestamp(int(found[1], 16), int(found[2], 16))

@@ -47,7 +47,7 @@ class ShellSession:
     consistency: str = "linearizable"
     """The consistency of all reads from the database."""
     control: Callable[[], AdminClient] | None = None
-    """Returns a `AdminClient`, which queries the configured addresses one by one."""
+    """Returns an `AdminClient`, which queries the configured addresses one by one."""
     at: datetime | None = None
     """The time at which documents are read, or None for the present."""
 

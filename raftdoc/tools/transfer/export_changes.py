@@ -1,7 +1,7 @@
-"""Exports what has changed in a collection since an earlier export, for a copy in another system.
+"""Exports what has changed in a collection since an earlier export, to update a copy in another system.
 
-Each row is `{"_id": ..., "document": ...}`, and `document` is null if the copy has to delete it. An id has at most one
-row, so the rows can be applied in any order, and more than once.
+Each row is `{"_id": ..., "document": ...}`. `document` is null if the document must be deleted from the copy. An id has
+at most one row, so the rows can be applied in any order, and more than once.
 """
 
 from __future__ import annotations

@@ -7,9 +7,11 @@
     migration   undoes the last migration, with its options and indexes
 
 A *write* is one change, or all changes of a transaction or an atomic bulk. The undo is an ordinary client, with its
-caller's rights. Each of its transactions reverts some writes, and lists them in one document of `_undo`. That
-document's history therefore shows which writes are already undone, so an interrupted undo can be resumed. If such a
-transaction is itself undone, its list no longer counts. A list that another user wrote does not count either: that user
-could otherwise protect writes by falsely listing them as undone. So another user's undo is treated like any other later
-write.
+caller's rights.
+
+Each transaction of an undo reverts some writes, and stores the list of those writes in one document of the collection
+`_undo`. That document's history therefore shows which writes are already undone, so an interrupted undo can be resumed.
+A list is ignored if the transaction that stored it has itself been undone. A list is also ignored if another user
+stored it, because that user could otherwise protect writes by falsely listing them as undone. So another user's undo is
+treated like any other later write.
 """

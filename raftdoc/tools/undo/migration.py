@@ -153,7 +153,8 @@ def _plan_definitions(
     final = orjson.loads(record["undo"].get("after") or record["undo"].get("at_failure", "{}"))
     for collection, before in orjson.loads(record["undo"]["before"]).items():
         present = database._portal.run(read_definition(database._inner, collection))
-        # A migration that was killed has not recorded its final definitions, so use the current ones.
+        # A migration that was killed has not saved the options and indexes that it left behind, so use the collection's
+        # current ones.
         after = final.get(collection, present)
         created_ms = None if present is None else present["created_ms"]
         if before is not None and created_ms != before["created_ms"]:
@@ -163,7 +164,8 @@ def _plan_definitions(
             for part in old | new:
                 if is_same_json(old.get(part), new.get(part)) or (before is None and part[0] == "option"):
                     continue
-                # An option or index that is missing now is no conflict: an earlier attempt may have removed it.
+                # An option or index that is missing now does not count as a conflict, because an earlier attempt of
+                # this undo may have removed it.
                 is_changed = part in now and not any(is_same_json(now[part], each.get(part)) for each in (old, new))
                 if is_changed:
                     conflicts.append(UndoConflict(collection, part[1], f"the {part[0]} was changed again"))

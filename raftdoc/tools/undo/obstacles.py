@@ -25,7 +25,8 @@ class _UniqueIndex:
         self.name: str = description["name"]
         self.collation = description.get("collation", {"locale": "simple"})
         specification = definition_of(description) | {"positional": description.get("positional", False)}
-        # Use this machine's ICU version, even if the cluster's differs: these keys are only compared with each other.
+        # Build the index keys with this machine's ICU collation tables, even if the cluster has another version. The
+        # keys are compared only with each other, never with the cluster's keys.
         self._definition = parse_index_definition(specification)._replace(tables=collation_tables_version())
         self._maker = self._definition.create_key_maker()
 
@@ -71,10 +72,13 @@ class Obstacles:
         return values
 
     def find(self, collection: str, before: Document | None, after: Document | None) -> str | None:
-        """Return why a document cannot be changed from `before` to `after` even by force, or None if it can."""
+        """Return the reason why a document cannot be changed from `before` to `after`, or None if it can.
+
+        Unlike a conflict with a later write, such an obstacle cannot be overridden by the user.
+        """
         if collection in FILE_COLLECTIONS:
-            # A stored file cannot be reverted: when it is replaced, separate later writes delete its old chunks, and
-            # the undo would not restore those.
+            # A stored file cannot be reverted. When a file is replaced, its old chunks are deleted by separate, later
+            # writes, so the undo would not restore the chunks.
             return "it belongs to a file"
         if before is None and "cap_bytes" in self._options.get(collection, {}):
             return "its return would evict other documents from the capped collection"

@@ -21,7 +21,10 @@ class SelectedChange(NamedTuple):
     old: Document | None
     new: Document | None
     touched: Sequence[Sequence[str]]
-    """The paths changed by later writes that are not being undone. The empty path means the whole document."""
+    """The field paths of this document that were changed by later writes which the undo leaves in place.
+
+    The empty path means the whole document.
+    """
     is_matched: bool
     """False if the change does not match the selection itself, but is part of an atomic write that does."""
 
@@ -48,7 +51,7 @@ class Inverse(NamedTuple):
     """Each change to revert, with the document before and after reverting it."""
     conflicts: list[UndoConflict]
     kept_count: int = 0
-    """The number of the write's changes, if the write is atomic and a conflict keeps all of it from being reverted."""
+    """The number of changes that stay in place because the write is atomic and has a conflict. Otherwise 0."""
 
 
 def invert(write: SelectedWrite, present: Mapping[bytes, Document | None], *, overwrites: bool) -> Inverse:
@@ -71,8 +74,9 @@ def invert(write: SelectedWrite, present: Mapping[bytes, Document | None], *, ov
 def order_by_unique_values(changes: Sequence[tuple[bytes, Set[bytes], Set[bytes]]]) -> list[int]:
     """Return the indexes of `changes` in an order in which each unique value is released before it is taken again.
 
-    A change is its document's key, and the document's unique values before and after it. The changes of one document
-    keep their order, and so does a sequence that is valid already.
+    Each change is a tuple: the document's key, its unique index values before the change, and its unique index values
+    after the change. The changes of one document keep their relative order. If `changes` is already in a valid order,
+    that order is returned.
     """
     pending, held = dict[bytes, deque[int]](), set[bytes]()
     for index, (key, old, _) in enumerate(changes):

@@ -50,7 +50,10 @@ BATCH_CHANGES: Final = 100
 """The undo commits after this many changes or BATCH_BYTES, so that a transaction blocks other writers only briefly."""
 BATCH_BYTES: Final = MIB
 FEED_BATCH_S: Final = 0.01
-"""The feed is read in batches of this duration, one per thread switch. A time limit also bounds a batch's bytes."""
+"""How long the event loop's thread reads the change feed before it hands a batch to the undo's thread.
+
+Each batch costs one thread switch. Limiting a batch by time also bounds its size in bytes.
+"""
 LISTED_CONFLICTS_MAX: Final = 1000
 TIMEOUT_S: Final = 60.0
 FIRST_PAGE_VERSIONS: Final = 4
@@ -136,7 +139,10 @@ class Undo:
         self._writes = SelectedWrites(selection)
         self._planned = UndoReport(self.label)
         self._report = UndoReport(self.label)
-        """The result of `apply`. Planning already adds the conflicts of the writes that it excludes from the undo."""
+        """The report that `apply` returns.
+
+        If planning excludes a write from the undo, the write's conflicts are added here before `apply` runs.
+        """
         self._progress: Document | None = None
 
     def close(self) -> None:
@@ -147,16 +153,18 @@ class Undo:
         database, selection = self._database, self._selection
         if not (settings := database.info().get("changes") or {}).get("history"):
             raise InvalidUse(f"the database {database.name} keeps no history")
-        # Without a start time, the feed begins at each shard's oldest change. Shards trim their logs independently, so
-        # transactions before `complete_ms` may be partly missing. With a start time, the feed fails if any change is
-        # gone.
+        # `complete_ms` is the time from which the feed is certain to have every change. Without a start time, the feed
+        # begins at each shard's oldest change. Shards trim their logs independently, so a transaction before
+        # `complete_ms` may be partly missing. With a start time, `complete_ms` is 0, because the feed itself fails if
+        # any change is gone.
         complete_ms, start = round(time.time() * 1000) - (try_parse_duration(settings["keep"]) or 0), "start"
         if selection.since_ms is not None:
             complete_ms, start = 0, format_time(selection.since_ms)
         if selection.last_ms < complete_ms:
             raise InvalidUse(f"until is before the history: the earliest time is {format_time(complete_ms)}")
-        # Safety: read the progress document before the feed. `_revert` compares it again, and so detects another undo
-        # that committed too late to appear in the feed.
+        # Safety: read the progress document, which every undo transaction writes, before reading the feed. `_revert`
+        # checks that the document is unchanged, and so detects another undo that committed too late to appear in the
+        # feed.
         self._progress = database[UNDO_COLLECTION].get(PROGRESS_ID)
         end = database.snapshot() if selection.until_ms is None else format_time(selection.until_ms)
         user = database._portal.run(_read_user(database._inner))
@@ -173,8 +181,9 @@ class Undo:
     def plan_held(self, dropped_indexes: Container[tuple[str, str]], show: Progress) -> UndoReport:
         """Plan the undo of a migration, from the changes that the log retains for `migrate --undo`.
 
-        The plan ignores `dropped_indexes`, which the caller must drop before `apply`. The log does not retain other
-        clients' writes, so they show up as conflicts only if a current value differs from what the migration wrote.
+        The plan ignores the indexes in `dropped_indexes`, which the caller must drop before `apply`. The log does not
+        retain other clients' writes. So such a write causes a conflict only if a current value differs from the value
+        that the migration wrote.
         """
         database, inner = self._database, self._database._inner
         self._progress = database[UNDO_COLLECTION].get(PROGRESS_ID)
@@ -182,8 +191,9 @@ class Undo:
         end = database.snapshot()
         held = partial(watch, filter=None, snapshot=False, resume_after="start", previous=True, until=end, held=True)
         obstacles = Obstacles(database, self._writes, dropped_indexes)
-        # Unlike `plan`, trust every user's list of undone writes, because only users who may run migrations can write
-        # held changes.
+        # Each earlier undo has stored a list of the writes that it reverted. `plan` trusts only the current user's
+        # lists. Here every list is trusted, because this feed has only the changes retained for `migrate --undo`, and
+        # only users who may run migrations can write such changes.
         changes = Watch(database._portal, held)._read_ahead(FEED_BATCH_S)
         self._writes.load(changes, list_unique_values=obstacles.list_unique_values)
         return self._plan_writes(obstacles, show)
@@ -216,7 +226,10 @@ class Undo:
         return None
 
     def apply(self, show: Progress = lambda *_: None) -> UndoReport:
-        """Revert the planned writes. Without `wins`, raise UndoConflicts on any conflict, even a new one."""
+        """Revert the planned writes.
+
+        If `wins` is None, raise UndoConflicts on any conflict, including one that has arisen since planning.
+        """
         self.check_decided(self._planned)
         done, total = 0, self._writes.count()
         for batch in _split_into_batches(self._writes):
@@ -261,8 +274,9 @@ class Undo:
         """Buffer the inverse of each write in the transaction, and list the writes' ids in the `progress` document."""
         if transaction[UNDO_COLLECTION].get(PROGRESS_ID) != self._progress:
             raise InvalidUse("another undo has written to this database meanwhile: run this one again")
-        # Write before the other reads. Until its first write, a transaction keeps its reads in one snapshot. With
-        # shards, refreshing that snapshot costs a two-phase commit, and can pause all writers of the database.
+        # Write a placeholder now, before reading the documents. Until its first write, a transaction keeps all its
+        # reads in one snapshot, and may have to refresh that snapshot. In a sharded database, a refresh costs a
+        # two-phase commit, and can pause all writers of the database.
         transaction[UNDO_COLLECTION].put({"_id": PROGRESS_ID})
         present, inverses = _read_documents(transaction, batch), []
         progress["writes"] = []

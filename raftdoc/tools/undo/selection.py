@@ -39,8 +39,10 @@ IGNORED_COLLECTIONS: Final = (RECORDS_COLLECTION, STEPS_COLLECTION)
 would then repeat steps whose writes are still in place.
 """
 _AFTER_FEED: Final = 1 << 62
-"""Changes are numbered in feed order, and this number is above all of them. Later changes, which are read from a
-document's history instead of the feed, are numbered from here downwards, newest first.
+"""A number that is above the numbers of all changes from the feed, which are numbered in feed order.
+
+Changes after the end of the feed are read from a document's history instead, newest first. They are numbered downwards
+from this value.
 """
 _SCHEMA: Final = """
     create table changes (number integer primary key, write, key, collection, paths, is_matched, versions, time_ms);
@@ -121,9 +123,11 @@ class SelectedWrites:
         """Read a change feed, and store the selected writes in the order in which to undo them.
 
         The feed must include the previous version of each document, and all changes of each write in the selected time
-        range. Before `complete_ms`, it may lack changes. If the selection has an end time, `read_versions` supplies the
-        later changes. Otherwise the feed must reach the present. `is_trusted` says whether to believe a user's earlier
-        undos about which writes they have reverted.
+        range. It may lack changes from before `complete_ms`. If the selection has an end time, `read_versions` supplies
+        the changes after that time. Otherwise the feed must reach the present.
+
+        Each earlier undo has stored a list of the writes that it reverted. `is_trusted` takes the name of the user who
+        ran such an undo, and returns whether to believe the list.
 
         Raises:
             InvalidUse: a selected collection was dropped or renamed, or the selection includes a time without history.
@@ -177,7 +181,8 @@ class SelectedWrites:
             and self._selection.collection in (None, change.collection)
             and (self._filter is None or any(each is not None and self._filter.matches(each) for each in (old, new)))
         )
-        # Keep an unmatched change of an atomic write too: a later change may match, which selects the whole write.
+        # Also store a change that does not match, if it is part of an atomic write. A later change of the same write
+        # may match, and then the whole write is selected.
         may_be_selected = is_matched or (is_candidate and write["atomic"])
         if may_be_selected or self._run("select 1 from changes where key = ?", (key,)).fetchone():
             paths = [[]] if old is None or new is None else [field["path"] for field in compare_fields(old, new)]
@@ -214,12 +219,13 @@ class SelectedWrites:
 
     def _add_later_versions(self, key: bytes, collection: str, versions: Iterator[Version]) -> None:
         """Record the field paths that were changed after the selected time, except by writes that were undone since."""
-        # Read the history backwards until the document's last change in the selected time range. The feed has some of
-        # the later changes, but not all of them.
+        # Read the document's history from the newest version back to `last`, its last change in the selected time
+        # range. The history is needed because the feed has only some of the changes after that range.
         find_last = "select write from changes where key = ? and time_ms <= ? order by number desc"
         (last,) = self._run(find_last, (key, self._selection.last_ms)).fetchone()
         for version in versions:
-            # Try two ids, because `_divide_chunks` appends the document key to the ids of a migration's batched writes.
+            # Look for the write under both of its possible ids: `_divide_chunks` appends the document key to the id if
+            # the write was one batch of a migration's `update_many` or `delete_many`.
             if last in (ids := (version.write["id"], f"{version.write['id']}/{key.hex().upper()}")):
                 return
             if not self._run("select 1 from cancelled where write in (?, ?)", ids).fetchone():
@@ -229,15 +235,19 @@ class SelectedWrites:
         raise InvalidUse(f"the selection reaches across a drop or a rename of {collection}, or a time without history")
 
     def _cancel_undone_writes(self, is_trusted: Callable[[str | None], bool]) -> None:
-        """Deselect the writes that earlier undos have reverted. Deselect those undos too, unless selecting by label."""
+        """Deselect the writes that earlier undos have already reverted.
+
+        Also deselect the writes that those undos made, unless the selection is by label.
+        """
         number, find_next = _AFTER_FEED + 1, "select * from undos where number < ? order by number desc limit 1"
         while found := self._run(find_next, (number,)).fetchone():
             number, write, user, listed = found
             reverted = zip(orjson.loads(listed))
             if not is_trusted(user):
-                # This user's list of reverted writes may be false, so don't let it cancel any write. But if the list
-                # names an earlier undo, that undo may really have been reverted, so discard that undo's list too. At
-                # worst, this reports extra conflicts.
+                # The user who ran this undo is not trusted, so its list of reverted writes may be false. Don't deselect
+                # any write because of the list. But the list may also be true: if it names an earlier undo, that
+                # earlier undo may really have been reverted, so discard the earlier undo's list too. At worst, this
+                # causes extra conflicts to be reported.
                 self._tables.executemany("delete from undos where write = ?", reverted)
             elif not self._run("select 1 from cancelled where write = ? and is_undone", (write,)).fetchone():
                 self._run("insert or ignore into cancelled values (?, false)", (write,))
@@ -252,8 +262,8 @@ class SelectedWrites:
     def _order_simultaneous_changes(self, list_values: UniqueValueLister) -> None:
         """Order the changes that share a commit time, so that each unique value is released before it is taken.
 
-        The feed does not order the shards' parts of a transaction, and in a wrong order the undo would hit a false
-        duplicate.
+        The feed has no defined order for the changes that one transaction makes in different shards. If the undo
+        reverted them in the wrong order, a unique index would report a false duplicate.
         """
         query = """
             select time_ms, collection, number, key, versions from changes join selected using (write)
@@ -271,11 +281,13 @@ class SelectedWrites:
     def _rank_writes(self) -> None:
         """Order the writes for the undo: a write is reverted only after all later writes to the same documents.
 
-        Reversing the feed is not enough, because it does not order cross-shard transactions. Writes to different
-        documents are ordered newest first, because one may have taken a unique value that the other released.
+        Reversing the feed is not enough, because the feed does not order cross-shard transactions. Writes to different
+        documents are also ordered newest first, because a newer write may have taken a unique value that an older write
+        released.
         """
-        # Find a later write to the same documents that has no rank yet. It is enough to check each document's next
-        # selected change, because a write gets its rank only after all later writes have theirs.
+        # A write's rank is its position in the undo order. This query finds a later write to the same documents that
+        # has no rank yet. It is enough to check each document's next selected change, because a write is ranked only
+        # after all later writes to its documents.
         find_later = """
             select later.write from changes own cross join selected later on later.write = (
                 select write from changes following cross join selected using (write)
@@ -351,7 +363,8 @@ class SelectedWrites:
 def _is_chunk_record(step: Document | None) -> bool:
     """Return whether a migration's journal record was written together with one batch of a bulk update or delete.
 
-    No other step commits document writes in the same transaction as a record in the state `begun`.
+    The state `begun` identifies such a record: no other kind of migration step commits document writes in the same
+    transaction as a record in that state.
     """
     return step is not None and step.get("state") == "begun"
 

@@ -30,7 +30,10 @@ from raftdoc.tools.transfer.files.written_numbers import (
 BLANK: Final = "blank"
 NULL: Final = "null"
 MISSING: Final = "missing"
-"""A placeholder for a missing number or date, which could be an ordinary word elsewhere: n/a, NaN, -, ***, #DIV/0!."""
+"""The type of a cell such as n/a, NaN, -, *** or #DIV/0!.
+
+In a column of numbers or dates, such a cell marks a missing value. In another column it may be ordinary text.
+"""
 BOOLEAN: Final = "boolean"
 JSON: Final = "json"
 ACCOUNTING_NEGATIVE: Final = "booked"

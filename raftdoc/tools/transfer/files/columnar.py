@@ -57,8 +57,10 @@ The value is a JSON list of (path, runs) pairs, compressed with zlib and encoded
 _Path: TypeAlias = tuple[str, ...]
 """The field names that lead to a field. Positions in lists are omitted."""
 _NullRuns: TypeAlias = dict[_Path, list[int]]
-"""For each column, a run-length encoding of what its nulls mean, in file order. The counts alternate between missing
-fields and real null values, starting with missing fields.
+"""For each column, records which of its nulls stand for a missing field and which are real null values.
+
+The list is a run-length encoding of the column's nulls, in file order. Its counts alternate between missing fields and
+real null values, starting with missing fields.
 """
 
 

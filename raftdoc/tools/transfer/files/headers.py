@@ -173,7 +173,7 @@ def _find_header_below_details(rows: Sequence[TableRow], top: int) -> int | None
         row = rows[number]
         is_first_wide = _width(row) >= usual > max(map(_width, rows[top:number]))
         is_after_gap = usual == 2 and _is_set_apart(rows, number) and _has_typed_cells(rows[number + 1 :])
-        # Skip the first cell, because the first column may have no name.
+        # Don't require a value in the first cell, because the first column may have no name.
         are_names = all(map(_has_value, row.cells[1:usual])) and not any(map(_kind, row.cells))
         if are_names and _width(row) >= usual and (is_first_wide or is_after_gap):
             return number
@@ -187,7 +187,7 @@ def _is_certain_header(rows: Sequence[TableRow], top: int, number: int) -> bool:
 
 
 def _is_set_apart(rows: Sequence[TableRow], number: int) -> bool:
-    """Return whether an empty line precedes a row. The row before it may span several lines."""
+    """Return whether an empty line precedes a row, allowing for line breaks inside the cells of the previous row."""
     above = rows[number - 1]
     return rows[number].line > above.line + 1 + sum(str(cell).count("\n") for cell in above.cells)
 
