@@ -11,12 +11,12 @@ import orjson
 import pytest
 
 from raftdoc.document.bulky_fields import WIDE_DOCUMENT_BYTES
-from raftdoc.query.context import EvaluationContext
+from raftdoc.query.context import EvaluationContext, QueryBudget
 from raftdoc.query.filters import selector
 from raftdoc.query.filters.filter import parse_filter
 from raftdoc.query.plans import execute, fetch
-from raftdoc.query.reads import find
-from raftdoc.query.reads.prepared import READ_KINDS
+from raftdoc.query.reads import find, selection
+from raftdoc.query.reads.prepared import READ_KINDS, prepare_read
 from raftdoc.query.reads.requests import resume_query_after
 from raftdoc.statemachine import commands
 from tests.conformance.database import InProcessDatabase
@@ -214,3 +214,24 @@ def test_passing_batches_to_stages_changes_no_result_and_no_count(
             match_one_by_one(patch)
             expected = database.read("aggregate", query, body, "c", EvaluationContext())
         assert database.read("aggregate", query, body, "c", EvaluationContext()) == expected, body
+
+
+def test_each_run_of_a_nested_join_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    database, runs, run_plan = InProcessDatabase(), [], selection.run_plan
+    database.insert("c", [{"_id": n, "a": n % 7} for n in range(100)])
+    few = {"$match": {"_id": {"$lt": 6}}}
+    pipeline = [few]
+    for _ in range(3):
+        pipeline = [
+            few,
+            {"$lookup": {"from": "c", "let": {"v": "$a"}, "pipeline": [*pipeline, {"$limit": 9}], "as": "x"}},
+        ]
+    monkeypatch.setattr(selection, "run_plan", lambda *given: runs.append(1) or run_plan(*given))
+    reader, counts = database.machine.open_reader(), []
+    read = prepare_read(("aggregate", {"pipeline": pipeline}, None, None))
+    for _ in read(reader.collection("c"), EvaluationContext(reader=reader, budget=QueryBudget(on_loop=True))):
+        counts.append(len(runs))
+        runs.clear()
+    reader.close()
+    assert sum(counts) > 40
+    assert max(counts) <= 5

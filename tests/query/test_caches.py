@@ -133,6 +133,28 @@ def test_a_cached_plan_returns_what_a_new_plan_returns(
     assert min(events["index"], events["scan"]) > 20, events
 
 
+def test_a_join_with_a_cached_plan_returns_what_a_new_plan_returns() -> None:
+    match_count = 0
+    for seed in range(max(4, scale_example_count(12))):
+        generator, plans = RandomQueryGenerator(seed), new_plan_cache()
+        indexes = [{"fields": {"k": 1}}, {"fields": {"k": 1, "a": 1}}][seed % 2 :]
+        documents = [each | {"k": n % 40} for n, each in enumerate(generator.documents(200))]
+        database = populate(InProcessDatabase(), documents, indexes)
+        for _ in range(8):
+            shape, sort = (
+                {name: generator.condition() for name in "ba"},
+                generator.random.choice([{"a": 1}, {"_id": 1}]),
+            )
+            for filter in [shape, shape, with_other_values(shape, generator), {"b": {"$ne": 1}, "a": {"$gte": 0}}]:
+                pipeline = [{"$match": filter}, {"$sort": sort}, {"$limit": 2}]
+                join = {"from": "c", "localField": "k", "foreignField": "k", "pipeline": pipeline, "as": "x"}
+                body = {"pipeline": [{"$match": {"k": {"$lt": 2}}}, {"$limit": 3}, {"$lookup": join}]}
+                cached = run_read(database, "aggregate", body, plans)[0]
+                assert cached == run_read(database, "aggregate", body, None)[0], (seed, body)
+                match_count += sum(b'"x":[{' in each for each in cached)
+    assert match_count > 50
+
+
 def orders(**index_options: Any) -> InProcessDatabase:
     """Return orders of which the first user has nearly all, and of which all but the last ten are closed."""
     documents = [{"_id": n, "user": max(0, n - 1950), "state": "open" if n >= 1990 else "closed"} for n in range(2000)]

@@ -82,22 +82,24 @@ def describe(written, filter):
 @pytest.mark.parametrize("is_stored", [True, False])
 def test_a_known_spelling_gives_the_filter_of_the_general_path(is_stored):
     counts = Counter()
-    for seed in range(scale_example_count(400)):
+    for seed in range(max(150, scale_example_count(600))):
         generator = (RandomQueryGenerator if seed % 2 else ArrayQueryGenerator)(seed)
         random, drawn = generator.random, generator.filter()
         sample = random.choice([drawn, respell(drawn, random), random.choice(HANDWRITTEN)])
         spellings._get_group.cache_clear()
         learn(sample, is_stored=is_stored)
+        if try_bind_spelling(sample, POINTER, JSON_SCALARS) is None:
+            continue
         for spec in [sample, *[vary(sample, random) for _ in range(12)]]:
             for name, given, scalars in ("json", spec, JSON_SCALARS), ("bson", through_bson(spec), BSON_SCALARS):
                 known = try_bind_spelling(given, POINTER, scalars)
-                counts[name, known is not None, spec == sample] += 1
+                counts[name, known is not None] += spec != sample
                 if known is not None:
                     written = given if name == "json" else bson_to_json(given)
                     expected = try_parse_by_shape(normalize_filter(written, is_stored))
                     assert describe(*known) == describe(written, expected), (seed, sample, spec)
-    assert len(counts) == 8
-    assert min(counts.values()) > 20, counts
+    assert len(counts) == 4
+    assert min(counts.values()) > 100, counts
 
 
 @pytest.mark.parametrize("spec", HANDWRITTEN)
@@ -123,6 +125,14 @@ def test_no_text_of_a_filter_gets_into_the_source(monkeypatch):
     learn({"secret": "secret", "$expr": {"$eq": ["$secret2", "secret"]}, "b": {"$type": "string"}})
     assert sources
     assert not [line for line in sources if "secret" in line or "string" in line]
+
+
+@pytest.mark.parametrize(
+    "spec", [{"a": 1, "$comment": {"k" * 10_000: 1}}, {"$expr": {"$eq": ["$a", {"$literal": "$" + "x" * 10_000}]}}]
+)
+def test_a_spelling_with_long_constants_is_not_retained(spec):
+    learn(spec)
+    assert spellings.find_group(spec, POINTER).binders == ()
 
 
 def test_spellings_that_never_repeat_are_rarely_compiled(monkeypatch):

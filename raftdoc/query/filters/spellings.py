@@ -31,6 +31,8 @@ GROUPS_MAX: Final = 1024
 GROUP_SPELLINGS_MAX: Final = 8
 NODES_MAX: Final = 128
 """The most objects, arrays and scalars in a spelling. This bounds the time to compile it."""
+CONSTANT_CHARS_MAX: Final = 4096
+"""The maximum total length of the field names and constant values that a binder retains. This bounds its memory."""
 MISSES_BEFORE_COMPILING_MIN: Final = 2
 MISSES_BEFORE_COMPILING_MAX: Final = 1024
 """A group compiles a spelling after this many filters had none. The number doubles each time, because compiling takes
@@ -100,6 +102,7 @@ class Spelling:
         """A list of an `$in` or `$nin` may have from 2 to `listed_max` values."""
         self._listed_max = listed_max
         self._constants: dict[str, object] = {}
+        self._constant_chars = 0
         self._checks: list[str] = []
         self._scalars: dict[int, tuple[JsonValue, bool]] = {}
         """The value of each numbered scalar, and whether it is in an expression."""
@@ -174,6 +177,9 @@ class Spelling:
         self._checks.append(f"if {condition}: return None")
 
     def _name_constant(self, value: object) -> str:
+        self._constant_chars += len(repr(value))
+        if self._constant_chars > CONSTANT_CHARS_MAX:
+            raise UnsupportedSpelling
         name = f"constant{len(self._constants)}"
         self._constants[name] = value
         return name

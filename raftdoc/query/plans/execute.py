@@ -270,7 +270,6 @@ def _match_batches(
 
     If the caller stops early, the documents after its last match do not count as examined.
     """
-    is_first = True
     for items, bodies in batches:
         matches: Sequence[int] | None = None
         documents = None
@@ -301,10 +300,11 @@ def _match_batches(
             counters.documents_examined += len(bodies) - counted
         if items and type(items[-1]) is bytes:
             counters.scanned_to = items[-1]
-        # Most queries have only one batch. A pause after it would only delay their result.
-        if not (is_first and matches is not None and counters.budget.on_loop):
+        # Most requests read only one batch, and a pause after it would only delay their result. Safety: omit no other
+        # pause, because a join relies on the pauses of the plans that it runs.
+        is_first_of_request = counters.budget.costs is counters and counters.documents_examined == len(bodies)
+        if not (is_first_of_request and matches is not None and counters.budget.on_loop):
             yield None
-        is_first = False
 
 
 def _match_each(

@@ -66,7 +66,10 @@ class Plan(Record):
     branches: tuple[Plan, ...] = ()
     """The plans for the branches of an `$or`. They share one order, in which they are merged."""
     residual: Residual | None = None
-    """The part of the filter that the ranges do not decide, or None if the whole filter is tested."""
+    """The part of the filter that the ranges do not decide, or None if the whole filter is tested.
+
+    It is valid only for the filter that the plan was chosen for.
+    """
     searched_paths: tuple[Path, ...] = ()
     """If the index computes its keys: the paths whose conditions narrow the ranges."""
     insertions: Literal["forward", "backward"] | None = None

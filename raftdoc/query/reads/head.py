@@ -242,6 +242,8 @@ class PipelineHeadRun:
         The pipeline must consist only of its leading query. The plan is also set as the hint, because `output` could
         otherwise choose a columnar scan, which ignores the ranges.
         """
+        # Safety: a residual refers to the conditions of the original filter by their positions, so drop it.
+        plan = plan if plan.residual is None else plan._replace(residual=None)
         self.plans, self._query = PlanChoice(plan, ()), Selection(filter=filter, hint=plan.name)
 
     def _choose_plans(self, *, explains: bool) -> PlanChoice:
