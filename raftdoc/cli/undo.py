@@ -108,7 +108,7 @@ def print_report(report: UndoReport, title: str) -> None:
     names = sorted({name for name, _ in report.counts})
     rows = [(name, *[report.counts[name, operation] for operation in OPERATIONS]) for name in names]
     nothing = "nothing can be undone because of conflicts" if report.conflicts else "there is nothing to undo"
-    print(format_table((title, "INSERTS", "UPDATES", "DELETES"), rows) if rows else nothing)
+    print(format_table((title, "REMOVE INSERTED", "REVERT UPDATED", "RESTORE DELETED"), rows) if rows else nothing)
     if report.kept_count:
         print(f"not undone: {format_count(report.kept_count, 'change')} of transactions that a conflict keeps whole")
     if report.conflict_count:

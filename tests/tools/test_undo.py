@@ -193,7 +193,7 @@ def test_selection_that_cannot_be_undone_is_rejected_before_any_write(raftdoc_da
     shop.drop_collection("d")
     with pytest.raises(errors.InvalidUse, match="needs a selection"):
         undo(shop, collection="c")
-    with pytest.raises(errors.RaftdocError, match=r"the earliest time is 2\d+-"):
+    with pytest.raises(errors.InvalidUse, match=r"the earliest time is 2\d+-"):
         undo(shop, since=datetime.now(UTC) - timedelta(hours=1))
     with pytest.raises(errors.InvalidUse, match=r"the earliest time is 2\d+-"):
         undo(shop, label="script", until=datetime.now(UTC) - timedelta(days=2))

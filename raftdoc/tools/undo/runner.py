@@ -169,13 +169,18 @@ class Undo:
         end = database.snapshot() if selection.until_ms is None else format_time(selection.until_ms)
         user = database._portal.run(_read_user(database._inner))
         obstacles = Obstacles(database, self._writes)
-        self._writes.load(
-            database.watch(resume_after=start, previous=True, until=end)._read_ahead(FEED_BATCH_S),
-            complete_ms=complete_ms,
-            read_versions=partial(_read_versions, database),
-            is_trusted=lambda author: author == user,
-            list_unique_values=obstacles.list_unique_values,
-        )
+        try:
+            self._writes.load(
+                database.watch(resume_after=start, previous=True, until=end)._read_ahead(FEED_BATCH_S),
+                complete_ms=complete_ms,
+                read_versions=partial(_read_versions, database),
+                is_trusted=lambda author: author == user,
+                list_unique_values=obstacles.list_unique_values,
+            )
+        except Refused as error:
+            if error.code != "compacted":
+                raise
+            raise InvalidUse(f"the selection begins before the history: {error.detail}") from error
         return self._plan_writes(obstacles, show)
 
     def plan_held(self, dropped_indexes: Container[tuple[str, str]], show: Progress) -> UndoReport:
