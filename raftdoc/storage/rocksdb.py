@@ -161,7 +161,10 @@ A few deletions of large documents free much space, and a node with a full disk 
 compaction.
 """
 UNTRACKED_SEEKS: Final = 2
-"""A snapshot starts caching the gaps between live keys only after this many seeks, because most queries seek less."""
+"""A snapshot starts caching *gaps*, which are key ranges without live keys, only after this many seeks.
+
+Most queries make fewer seeks.
+"""
 SEEKS_BEFORE_CACHING_GAP: Final = 4
 """After this many seeks into the same gap, a snapshot finds both ends of the gap and caches them."""
 CACHED_GAPS_MAX: Final = 1024
@@ -355,7 +358,8 @@ class RocksSnapshot(Record, eq=False):
         native: Any = self._db.keys(from_key=found[-1] + b"\0", read_opt=options)
         found += islice(native, count - len(found) if self._is_current() else 0)
         if len(found) < count:
-            # Safety: native iteration ends silently at a damaged block. This read then hits the damage, and raises.
+            # Safety: native iteration ends silently at a damaged block. So continue with a checked iterator, which
+            # raises an error if the early end was due to damage.
             found += self._step_through_keys(found[-1] + b"\0", stop, count - len(found))
         return found
 
@@ -442,7 +446,7 @@ class RocksSnapshot(Record, eq=False):
     def batches(self, start: bytes, stop: bytes, bytes_min: int) -> Iterator[KeyValueBatch]:
         items: Any = ()  # The stubs of the binding do not describe an iterator of pairs.
         if self._is_current() and start < stop:
-            # Native items bypass the block cache, and take half the time of a scan.
+            # Iterate with rocksdict's native `items`, bypassing the block cache. That takes half the time of `scan`.
             options = _build_read_options(stop=stop, readahead=READAHEAD_BYTES)
             options.fill_cache(False)  # type: ignore[call-arg]  # the stub lacks the argument
             items = self._db.items(from_key=start, read_opt=options)

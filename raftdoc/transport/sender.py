@@ -460,5 +460,8 @@ def _keep_kinds(kinds: frozenset[type], items: list[Item], dropped: Counter) -> 
 
 
 def _get_clock_reading(items: list[Item]) -> list[Item]:
-    """Return the frame's leading `ClockReading` as a list, or []. Each part of a split frame must start with it."""
+    """Return a list with the first item if it is a `ClockReading`, and otherwise an empty list.
+
+    If the items are split over several network frames, each frame must start with that clock reading.
+    """
     return items[:1] if type(items[0][1]) is ClockReading else []

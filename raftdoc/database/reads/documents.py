@@ -226,7 +226,8 @@ class DocumentReads:
         ):
             return None
         machine = database_machine(replica)
-        # Most filters name no unique key, so try this lookup before checking whether the fast path is allowed.
+        # Most filters do not select by a unique key. So try the lookup first, which rules them out before the remaining
+        # checks of whether the fast path is allowed.
         if (lookup := machine.look_up_unique(collection, filter)) is None or not (whole or lookup.id_key):
             return None
         distribution = None if whole else self._placements.distribution(database, collection)
@@ -379,7 +380,10 @@ class DocumentReads:
     async def probe_ids_here(
         self, request: Request, database: str, fields: Sequence[Any], id_keys: Sequence[bytes]
     ) -> tuple[Sequence[bool], int, int]:
-        """Return whether this shard stores each document, and its total numbers of documents and of id bindings."""
+        """Return whether this shard stores each id's document, and the collection's document and binding counts here.
+
+        A *binding* records which shard has the document with a given id, in a collection with a shard key.
+        """
         return database_machine(await self._wait_for_consistency(request, database)).probe_ids(Route(*fields), id_keys)
 
     async def find_row_filter(self, request: Request, database: str, collection: str, id: DocumentId) -> Filter | None:

@@ -113,8 +113,8 @@ class PastReads:
         if any(layout.is_forgotten for layout in layouts):
             raise Compacted(0, 0, EXPIRED_DETAIL)
         own, (distribution, span) = self._dispatcher.internal_request(request.deadline_ns), placement
-        # Besides the former shards, query the primary shard. It stored all documents before the first split, and its
-        # history has the renames of collections that were still in progress during a split.
+        # Query the database's primary shard as well as the former shards. The primary stored all documents before the
+        # first split. Its history also has the collection renames that were still in progress during a split.
         primary = (record.group,), NO_COLLECTION if layouts[0].parts else wanted
         for groups, asked in [primary, *[(layout.parts, wanted) for layout in layouts]]:
             # A layout is one former set of shards. Take each document's version from the earliest layout that changed

@@ -101,7 +101,11 @@ class PinnedState:
         return True
 
     def is_plain_with(self, collections: Sequence[str]) -> bool:
-        """Return whether the state is readable, the database `is_plain`, and none of these collections was replaced."""
+        """Return whether this state is readable now, and needs no special handling for a read of these collections.
+
+        The database must be open and unaffected by shards, splits and locks (`DatabaseMachine.is_plain`). Each
+        collection must exist in this state, and must not have been replaced since.
+        """
         machine, known = self._machine, self.source.collections
         if self._is_closed or self.is_lent or self._collection_undo or self.replica.machine is not machine:
             return False
@@ -144,7 +148,7 @@ class PinnedState:
         return self.source.create_draft(self._lend())
 
     def open_reader(self, *, is_deferred: bool = False) -> DatabaseReader:
-        """Like `DatabaseMachine.open_reader`. This state is pinned already, so nothing is deferred."""
+        """Like `DatabaseMachine.open_reader`. `is_deferred` is ignored, because this state is already pinned."""
         engine, collections, estimates = self.source.engine, self.source.collections, self._machine.estimates
         return DatabaseReader(
             engine, collections, self._lend(), service=self._role, estimates=estimates, time_ms=self._time_ms

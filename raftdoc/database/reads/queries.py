@@ -179,7 +179,8 @@ class QueryRunner:
                     budget.can_hold_much = read is not None and may_use_much_memory(read.kind, read.body)
                     answer = await self._pin_and_continue(request, reader, steps, budget, deadline_ns)
                 elif read is not None:
-                    # Let the generators return. Closing them would raise an exception in each.
+                    # Resume the finished steps once more, so that their nested generators return normally. Closing them
+                    # instead would raise GeneratorExit in each one.
                     next(steps, None)
             finally:
                 steps.close()
@@ -274,8 +275,9 @@ class QueryRunner:
         if read is None and not can_restart:
             budget.plans = PlanReuse(self._plan_cache, allows_trials=False)
         elif read is None or "max_docs_examined" not in read.body:
-            # A read with `max_docs_examined` bypasses the plan cache, which must not affect whether the read exceeds
-            # that limit. An explain is flagged here, because it must describe a fresh plan.
+            # A read with `max_docs_examined` bypasses the plan cache, because a cached plan must not affect whether the
+            # read exceeds that limit. An explain must describe a fresh plan, so the last argument (`only_looks`) makes
+            # it always run the planner.
             reuse = budget.plans = PlanReuse(self._plan_cache, True, read is not None and read.kind == "explain")
             return reuse.replan_if_misjudged(start, budget)
         return start()

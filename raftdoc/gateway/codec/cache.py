@@ -64,7 +64,10 @@ class BsonCache:
         return None
 
     def fill_in(self, texts: Sequence[bytes], found: list[bytes], missed: DocumentArray) -> DocumentArray:
-        """Cache the BSON of the texts that `look_up` has missed, and return the whole batch."""
+        """Cache the BSON of the texts that `look_up` did not find, and return the BSON of the whole batch.
+
+        `found` is the result of `look_up`, and `missed` has the newly encoded BSON of the misses, in order.
+        """
         entries, positions = self._entries, [*compress(count(), map(not_, found))]
         for position, document in zip(positions, iter_array_documents(missed), strict=True):
             found[position], text = document, texts[position]

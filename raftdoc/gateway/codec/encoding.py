@@ -78,8 +78,8 @@ def encode_array(texts: Sequence[bytes]) -> DocumentArray:
         return DocumentArray(bson.encode({"": _decode_documents(texts)})[_WRAPPED_VALUE], len(texts))
     except (BSONError, OverflowError, ValueError) as error:
         for text in texts:
-            # Let the reference implementation raise, because its messages for an invalid tagged scalar and for a NUL in
-            # a name are clearer.
+            # Convert each document with the slower reference implementation, so that it raises the error. Its messages
+            # for an invalid tagged scalar and for a NUL in a field name are clearer.
             decode_to_bson_values(text)
         raise InvalidDocument(f"a document cannot be written as BSON: {str(error)[:200]}") from None
 

@@ -126,7 +126,8 @@ class Layout:
         if self._walk_count >= self._walk_count_max:
             self._walk_count, self._walk_count_max = 0, min(2 * self._walk_count_max, WALKS_BEFORE_LEARNING_MAX)
             found = [path for document in documents for path in islice(_iter_paths(document, ()), 100 * PATHS_MAX)]
-            # If there are too many paths, keep the shortest. A collection has few short paths, so they recur often.
+            # If there are too many paths, keep the shortest. A collection can have only a few distinct short paths, so
+            # these are the most likely to recur in later documents.
             paths = tuple(sorted(dict.fromkeys([*self._paths, *found]), key=len)[:PATHS_MAX])
             if paths != self._paths:
                 self._paths, self.replace_known = paths, _compile_paths(paths)

@@ -49,7 +49,7 @@ def _encode_if_large(container: dict[str, Any] | list[Any], *, is_forced: bool =
     field_count = value_count = 0
     members: Collection[Any] = container.values() if isinstance(container, dict) else container
     if len(members) < PIECE_VALUES and _CONTAINER_TYPES.isdisjoint(map(type, members)):
-        # The scalars fit into one piece, so they need not be counted one by one.
+        # This container has only scalars, and they fit into one piece. So count them all now and skip the loop below.
         members, value_count = (), len(members)
     for member in members:
         inner = _encode_if_large(member) if type(member) is dict or type(member) is list else 1

@@ -93,7 +93,7 @@ from raftdoc.routing.fast_path import MaybeAwaitable, maybe_await
 Q = TypeVar("Q")
 T = TypeVar("T")
 ParsedPipeline: TypeAlias = ReadRequest[AggregateQuery] | None
-"""The request of a pipeline, if the fast path has already parsed it."""
+"""A pipeline parsed into a read request by the fast path, or None if it still has to be parsed."""
 
 NO_CURSOR_ID: Final = Int64(0)
 COLLECTION_STATS_STAGE: Final = "$collStats"
@@ -102,7 +102,10 @@ INDEX_BOUND_OPTIONS: Final = frozenset({"min", "max"})
 PIPELINE_OPTIONS_NEEDING_LOOKUP: Final = frozenset({"hint", "collation"})
 """The options that depend on the collection or on the cluster version, so that only the general path handles them."""
 BRIEF_STAGES: Final = INLINE_STAGE_OPERATORS | {"$vectorSearch"}
-"""A superset of the stages that a brief pipeline (`plans.inline_cost`) can have."""
+"""The stages that a pipeline may have to be tried on the fast path.
+
+This is a superset of the stages of *brief* pipelines, which are cheap enough for the event loop (`plans.inline_cost`).
+"""
 INLINE_SCALARS_MAX: Final = 1000
 """Converting this many strings or numbers to BSON takes less time than the hand-over to a thread."""
 COUNT_GROUP_STAGE: Final = {"_id": 1, "n": {"$sum": 1}}
@@ -241,10 +244,14 @@ class ReadCommands:
         spec: JsonValue,
         filter_: Filter | None,
     ) -> CommandResult:
-        """Bind a prepared find to its filter, and start the find. `spec` is the filter's JSON, `filter_` is parsed."""
+        """Add a request's filter to a prepared find, and start the find.
+
+        `spec` is the filter as JSON, and `filter_` is the same filter in parsed form.
+        """
         read = find.read if filter_ is None else find.read.with_filter(spec, filter_)
         if read.may_read_time or command.request.caller is not None:
-            # Fix the command's time now, so that all pages see the same `$$NOW`. A row filter may use it too.
+            # Record the command's time now, so that all pages see the same `$$NOW`. The caller's row filter may use
+            # `$$NOW` even if the query does not.
             self.get_command_time_ms(command)
         started = self._start_query(command, reader, find.collection, read)
         if type(started) is FindResult and (response := self._try_respond_inline(find, started)):
@@ -478,7 +485,7 @@ class ReadCommands:
             request = lookup.build_request(prepared)
             return self._start_pipeline(command, transaction, prepared.collection, request, prepared.batch_size)
         pipeline, collection = self._check_pipeline(command), _parse_aggregate_collection(command)
-        # Try the fast path. A brief pipeline has no stage that the gateway has to run itself.
+        # The fast path accepts only BRIEF_STAGES, which include no stage that the gateway has to run itself.
         if not (collection and can_start and BRIEF_STAGES.issuperset(chain(*pipeline))):
             return self._aggregate(command, collection, pipeline)
         size = _parse_batch_size(command.cursor_options())
@@ -495,7 +502,7 @@ class ReadCommands:
         return self._start_pipeline(command, transaction, collection, request, size)
 
     def _check_pipeline(self, command: MongoCommand) -> list[Any]:
-        """Return the pipeline of a command as JSON, with the values of its variables."""
+        """Validate a command's pipeline, and return it as JSON with the values of its variables filled in."""
         if "pipeline" not in command.body:
             raise CommandRefused("BSON field 'aggregate.pipeline' is missing but a required field", MISSING_FIELD)
         pipeline = command.evaluate_variables(self.get_command_time_ms(command)).substitute_in_pipeline(
@@ -528,7 +535,7 @@ class ReadCommands:
         request: ReadRequest[AggregateQuery],
         size: int | None,
     ) -> CommandResult:
-        """Fast path of `_aggregate`, like `_start_find`."""
+        """Fast path of `_aggregate`: start an already parsed pipeline, as `_start_find` starts a find."""
         read = PreparedRead.from_request(request, answers.make_aggregate_work, FIRST_PAGE_SIZE)
         reader = None if transaction is None else self._reader_of(transaction)
         started = self._start_query(command, reader, collection, read)
@@ -728,7 +735,11 @@ def _can_start_inline(command: MongoCommand, transaction: OpenTransaction | None
 
 
 def _is_check_for_chunks(command: MongoCommand, find: PreparedFind) -> bool:
-    """Return whether a find without a filter is PyMongo's empty-bucket check, and needs `_find_any_chunk`."""
+    """Return whether a find without a filter should be served by `_find_any_chunk`.
+
+    That is the case for the query with which PyMongo checks whether a GridFS bucket is empty, if the caller may read
+    only some of the bucket's files.
+    """
     if command.is_in_transaction or find.size.limit != 1 or find.read.value.body != {"projection": {"_id": 1}}:
         return False
     return follows_files(command.request, Verb.READ, command.database, find.collection)

@@ -1,4 +1,7 @@
-"""Caches the parsed form of an aggregate command, so that a request only binds the filters of its `$match` stages."""
+"""Caches parsed aggregate commands, without the filters of their `$match` stages.
+
+A request that repeats a command with other filter values only has to insert its filters into the cached pipeline.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,11 @@ from raftdoc.query.reads.requests import AggregateQuery, ReadRequest, build_aggr
 
 PREPARED_AGGREGATES_MAX: Final = 512
 _SEEN_ONCE: Final = False
-"""The entry of a slot whose command has not been repeated yet. Many never are, because a stage has a new constant."""
+"""The placeholder in the cache slot of a command that has been seen only once.
+
+A command is cached only when it is seen a second time. Many commands never repeat, because one of their stages has a
+different constant in each request.
+"""
 
 
 class PreparedAggregate(FrozenRecord, frozen=True):
@@ -40,13 +47,13 @@ class PreparedAggregate(FrozenRecord, frozen=True):
 
 
 class AggregateLookup(Record):
-    """The filters of one aggregate command, and the cache slot for the rest of it."""
+    """The result of a cache lookup for an aggregate: its `$match` filters, and the slot for the rest of the command."""
 
     slot: CacheSlot
-    """Its entry is true if it is a `PreparedAggregate`."""
+    """On a cache hit, `slot.entry` is a `PreparedAggregate`. On a miss, it is None or `_SEEN_ONCE`, both falsy."""
     filters: dict[int, Filter]
     specs: dict[int, JsonValue]
-    """The filters as they are written, by the positions of their stages."""
+    """The JSON of each `$match` filter as the client wrote it, keyed by the stage's position in the pipeline."""
 
     def build_request(self, prepared: PreparedAggregate) -> ReadRequest[AggregateQuery]:
         stages = prepared.stages.copy()
@@ -56,7 +63,10 @@ class AggregateLookup(Record):
         return ReadRequest(query, None, None, "aggregate", {"pipeline": stages})
 
     def offer(self, collection: str, batch_size: int | None, pipeline: list[Any]) -> None:
-        """Cache the command, which has passed all checks. `pipeline` is its JSON."""
+        """Cache the command if it has been seen before. Otherwise only record that it has been seen.
+
+        The command must have passed all checks. `pipeline` is the command's pipeline as JSON.
+        """
         if self.slot.entry is None:
             self.slot.entry = _SEEN_ONCE
             return
@@ -67,7 +77,11 @@ class AggregateLookup(Record):
 
 
 def look_up_aggregate(body: Body) -> AggregateLookup | None:
-    """Return None unless every filter of a command has a known spelling. The command need not be valid."""
+    """Prepare the `$match` filters of an aggregate command, and find the cache slot for the rest of the command.
+
+    Return None if the command cannot use the cache. In particular, each filter must be accepted by a function that
+    `filters.spellings` generated for earlier filters of the same structure. `body` need not be a valid command.
+    """
     pipeline = body.get("pipeline")
     if type(pipeline) is not list or not 0 < len(pipeline) <= FRAME_STAGES_MAX or "let" in body:
         return None
@@ -79,9 +93,10 @@ def look_up_aggregate(body: Body) -> AggregateLookup | None:
             if (known := try_bind_spelling(stage["$match"], match_pointer(position), BSON_SCALARS)) is None:
                 return None
             specs[position], filters[position] = known
-            # Where a later filter can move depends on its fields.
+            # Leave the filter out of the cache key. For a `$match` after the first stage, keep the names of the fields
+            # that it reads, because they determine where in the pipeline the optimizer can move that stage.
             rest[position] = position and sorted(known[1].fields or ())
-    # The key is BSON for the reasons that `finds.prepare_find` gives.
+    # The cache key is BSON, because Python treats 1, 1.0 and True as equal, and ignores the order of a dict's fields.
     key = bson.encode({"": [body["$db"], body["aggregate"], body.get("cursor"), rest]})
     return AggregateLookup(_get_slot(key), filters, specs) if len(key) <= SHAPE_BYTES_MAX else None
 

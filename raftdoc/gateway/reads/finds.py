@@ -55,7 +55,7 @@ class PreparedFind(FrozenRecord, frozen=True):
     namespace: str
     size: FindSize
     read: PreparedRead[FindResult]
-    """The read of the first page, without a filter."""
+    """The prepared read for the first page. It has no filter: each request adds its own with `with_filter`."""
     has_only_filter: bool
     """Whether the find has no sort, projection or skip."""
 

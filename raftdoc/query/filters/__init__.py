@@ -4,7 +4,7 @@
     normal         rewrites equivalent filters into one normal form
     parser         from a specification to nodes; `operators` parses the operators of one field
     shapes         `prepare_filter`, for requests: parses a filter once for all the values that it is sent with
-    spellings      compiles a function that picks the values out of a filter as a program writes it
+    spellings      generates functions that extract the values from filters whose structure has been seen before
     ast            the nodes
     collated       the nodes under a collation
     matcher        from nodes to a closure; `predicates` has the test of each operator

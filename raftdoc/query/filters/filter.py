@@ -78,16 +78,20 @@ def parse_filter(
 
 
 class Residual(Record):
-    """The conditions of a filter that the ranges of a cached plan do not decide. It has no values of the filter."""
+    """The conditions of a filter that a cached plan must still test on each document, after scanning its ranges.
+
+    A `Residual` is cached with the plan, so it identifies the conditions by position and holds none of their values.
+    """
 
     positions: tuple[int, ...]
-    """Their positions among the filter's conjuncts."""
+    """The positions of the conditions to test, among the filter's top-level AND-ed conditions (`iter_conjuncts`)."""
     selector: SelectorTemplate | None = None
     fields: frozenset[str] | None = None
-    """The top-level fields that they read.
+    """The top-level document fields that the conditions at `positions` read.
 
-    These two are set only for a `shapes.ShapedFilter`, which can then be tested without building its syntax tree. Other
-    filters that share a plan may test other fields.
+    `selector` and `fields` let a scan test these conditions without building the filter's syntax tree. Both are set
+    only if the plan is cached for a `shapes.ShapedFilter`. Other filters may share one plan although they test
+    different fields.
     """
 
     def select_from(self, root: FilterNode) -> FilterNode:
@@ -103,23 +107,27 @@ class BoundFilter(Record):
     """The part of `filter` to test, or None for all of it."""
     _context: EvaluationContext | None
     can_select: bool
-    """Whether `select` may test documents in batches.
+    """Whether the `select` method may test documents in batches.
 
-    It decodes only the tested fields, so they must be known. It may also test a document twice or reorder the
-    conditions, which is safe only without expressions.
+    `select` decodes only the fields that the filter reads, so those fields must be known. `select` may also test a
+    document twice or reorder the conditions, which is safe only if the filter has no `$expr`.
     """
     _selector: Selector | None = None
     _predicate: Predicate | None = None
     _decode: FieldsDecoder | None = None
     _required_text: bytes = b""
-    """If set, documents whose JSON lacks these bytes are not decoded: see `Selector.find_required_text`."""
+    """Bytes that occur in the JSON of every matching document, or b"" if there are none to search for.
+
+    `select` skips the documents that lack these bytes without decoding them. See `Selector.find_required_text`.
+    """
 
     @property
     def _node(self) -> FilterNode:
         return self.filter.root if self._residual is None else self._residual.select_from(self.filter.root)
 
     def matches(self, document: JsonValue) -> bool:
-        # Compile the predicate on first use. `select` tests most documents without it, so it is often not needed.
+        # Compile the predicate on first use. It is often never needed, because the generated loop that `select` runs
+        # decides most documents without calling this method.
         if self._predicate is None:
             allowance = MatchBudget(is_at_apply=self.filter.is_at_apply)
             self._predicate = compile_filter(self._node, self._context, allowance)
@@ -132,8 +140,9 @@ class BoundFilter(Record):
     def select(self, bodies: list[bytes]) -> tuple[list[int] | None, list[dict[str, JsonValue]] | None]:
         """Test a batch of short documents, and return `(positions, documents)`.
 
-        `positions` lists the matches, or is None if the caller has to test the documents one by one. `documents` has
-        the decoded documents, or is None unless all their fields were decoded.
+        `positions` has the indexes in `bodies` of the matching documents. It is None if the caller has to test the
+        documents one by one. `documents` has all the decoded documents if they were decoded in full, and is None
+        otherwise.
         """
         if not self.can_select:
             return None, None
@@ -152,7 +161,8 @@ class BoundFilter(Record):
                 return loop.select(self._decode(bodies), self.matches, *operands), None
             candidates = [*compress(count(), map(contains, bodies, repeat(self._required_text)))]
             if 2 * len(candidates) > len(bodies):
-                # Stop searching for the text, which pays off only if it excludes about half of the documents.
+                # Skip the substring search in later batches. It pays off only if it excludes about half of the
+                # documents, and in this batch it excluded fewer.
                 self._required_text = b""
             documents = self._decode([*map(bodies.__getitem__, candidates)])
             return [*map(candidates.__getitem__, loop.select(documents, self.matches, *operands))], None

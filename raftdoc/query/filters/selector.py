@@ -41,7 +41,10 @@ PATH_NAMES_MAX: Final = 4
 Conditions that exceed these limits are evaluated by the slower, general matcher.
 """
 TESTED_BEFORE_COMPILING: Final = 256
-"""A loop is compiled only after its filters have tested this many documents, which is about when compiling pays off."""
+"""A loop is compiled only after the filters that share it have tested this many documents with the general matcher.
+
+That is about the point at which compiling pays off.
+"""
 
 _NUMBERS: Final = frozenset({int, float})
 _TYPES_COMPARED_WITH: Final = {int: _NUMBERS, float: _NUMBERS, str: frozenset({str}), bool: frozenset({bool})}
@@ -53,11 +56,11 @@ _SCALARS_AND_NULL: Final = _SCALARS | {type(None)}
 
 class _Test(NamedTuple):
     source: str
-    """A Python expression that tests the variable `found`, if its value has one of the expected types."""
+    """A Python expression that tests the field's value, `found`. It runs only if that value has an expected type."""
     if_absent: bool
     """The result of the test if the field is missing."""
     absent: str = "None"
-    """The default for `dict.get`, as source code. With "None", a missing field is treated like a null."""
+    """The source code of the default that the loop passes to `dict.get`. "None" treats a missing field like a null."""
 
 
 _COMPARISONS: Final = {
@@ -71,7 +74,7 @@ _IS_ARRAY: Final = _Test("False", False)
 _EXISTS: Final = _Test("True", False, "MISSING")
 
 _Form: TypeAlias = tuple[_Test, bool, int]
-"""The form of a condition: its test, whether it is negated, and the length of its path."""
+"""What determines the code generated for a condition: its test, whether it is negated, and the length of its path."""
 
 
 class SelectorLoop:
@@ -99,9 +102,9 @@ class Selector(Record):
     loop: SelectorLoop
     operands: list[Any]
     conditions: list[tuple[FilterNode, int]]
-    """The conditions that have a value, each with the position of that value among the operands."""
+    """The loop's conditions that compare a field with a value or a list, each with that value's index in `operands`."""
     equalities: list[int]
-    """The positions of the values that a field must equal."""
+    """The indexes in `operands` of the values that equality conditions compare with. Negated conditions are omitted."""
 
     def find_required_text(self) -> bytes:
         """Return a substring of the JSON of every matching document, or b"" if none is known.
@@ -114,28 +117,33 @@ class Selector(Record):
 
 
 class SelectorTemplate(Record):
-    """The selector of all filters with one shape."""
+    """A `Selector` without its values, shared by all filters that differ only in their values. `bind` fills them in."""
 
     selector: Selector
     places: tuple[tuple[int, int], ...]
-    """The position of each value among the operands, and among the values of a filter."""
+    """Where `bind` puts each value: pairs of (index in `selector.operands`, index in the filter's list of values)."""
 
     @classmethod
     def try_build(cls, root: FilterNode, leaves: Sequence[FilterNode]) -> SelectorTemplate | None:
-        """`leaves` are the conditions of the filter's values, in order. Return None if the loop tests a list."""
+        """Build the template for the conditions in `root`. Return None if the loop would have to test an `$in` list.
+
+        `leaves[i]` must be the condition whose operand is `values[i]` in later calls of `bind`.
+        """
         selector, positions = build_selector(root), {id(leaf): at for at, leaf in enumerate(leaves)}
         if any(type(node) is not Compare for node, _ in selector.conditions):
             return None
         places = tuple([(at, positions[id(node)]) for node, at in selector.conditions])
         template = cls(selector._replace(conditions=[]), places)
-        # Don't retain a user's values.
+        # The template is cached, so replace the values of the current request with None to avoid retaining user data.
         return cls(template.bind([None] * len(leaves)), places)
 
     def bind(self, values: Sequence[Any]) -> Selector:
         operands = self.selector.operands.copy()
         for at, position in self.places:
             operands[at] = value = values[position]
-            # Without types, as for a date, the loop leaves every document that has the field to the general predicate.
+            # The operand before the value is the set of field types that the loop may compare inline. For a value such
+            # as a date, the set is empty, so the loop passes every document that has the field to the general
+            # predicate.
             operands[at - 1] = _TYPES_COMPARED_WITH.get(type(value), ())
         return self.selector._replace(operands=operands)
 

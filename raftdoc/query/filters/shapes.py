@@ -2,10 +2,11 @@
 
     {"room": "r1", "at": {"$lt": 5}}    has the shape    {"room": 0, "at": {"$lt": 0}}    and the values "r1" and 5
 
-The shape is parsed into a tree, which is cached. Each request then binds its own values into a copy of that tree. The
+The shape is parsed into a tree, which is cached. Each request then inserts its own values into a copy of that tree. The
 values are the regular expressions, and the literals that do not affect parsing. A short `$expr` stays in the shape.
 
-A filter whose exact spelling has been seen before skips even the extraction of its shape: see `spellings`.
+If earlier filters were written with exactly the same structure (the same *spelling*), a generated function picks out
+the values, and the shape need not even be extracted: see `spellings`.
 
 A filter with a search operator or a long list bypasses the cache. An invalid filter is parsed again in full, so that
 its error message does not depend on the cache.
@@ -55,7 +56,11 @@ BRIEF_VALUES_BYTES_MAX: Final = 1000
 _CONSTANT_OPERATORS: Final = frozenset({"$exists", "$type", "$size", "$mod"})
 """The operand of these is part of the shape."""
 _OPERATORS: Final = COMPARISONS | {"$in"}
-"""The most common operators. An object that has one of them is a condition, and needs no check for a type tag."""
+"""The most common operators.
+
+An object with one of these keys is a condition, so there is no need to check whether it is a tagged scalar such as
+`{"$date": ...}`.
+"""
 _EXPRESSION_OPERATORS: Final = COMPARISONS | (TAGS - {PATTERN_TAG}) | {
     "$and", "$or", "$not", "$in", "$literal", "$cond", "$ifNull", "$size", "$add", "$subtract", "$multiply", "$divide"
 }  # fmt: skip
@@ -74,7 +79,7 @@ class ShapedFilter(Filter):
 
     __slots__ = ("_root", "_template", "shape", "values")
 
-    # Class attributes, because their values are the same for every shaped filter.
+    # These attributes have the same values in every `ShapedFilter`, so they are set on the class.
     _fault = text = spatial = None
     is_at_apply = is_match_all = uses_expressions = has_vector_search = False
 
@@ -83,7 +88,10 @@ class ShapedFilter(Filter):
         self._root: FilterNode | None = None
         self.spec, self.is_brief, self.condition_count = spec, is_brief, template.condition_count
         self.shape = shape
-        """The plan cache key. Filters share it if only their values differ and their lists are of similar size."""
+        """This filter's key in the plan cache.
+
+        Two filters have the same key if they differ only in their values, and their `$in` lists have similar lengths.
+        """
         self.values = values
         """The operands of the filter's conditions, in tree order. The list of an `$in` is stored as a tuple."""
 
@@ -108,7 +116,8 @@ class ShapedFilter(Filter):
     def restrict_to(self, outer: Filter | None) -> Filter:
         if type(outer) is not ShapedFilter:
             return super().restrict_to(outer)
-        # Combine the two shapes, so that all users whose row filters have the same shape share a cached plan.
+        # `outer` is a user's row filter. Build the cache key from the keys of both filters, which omit the values. Then
+        # users whose row filters differ only in their values share one cached plan.
         slot = get_slot(shape := (outer.shape, "restricts", self.shape))
         template = slot.entry = slot.entry or self._template.restrict_to(outer._template)
         return ShapedFilter(template, shape, outer.values + self.values, None, False)
@@ -119,17 +128,22 @@ class _Template(NamedTuple):
     text: bytes
     """The filter without its values, as JSON. Cache keys use this one object, so that Python hashes it only once."""
     is_deferrable: bool
-    """Whether a request may build its syntax tree lazily, which requires that inserting its values cannot fail."""
+    """Whether a request may postpone building the filter's syntax tree until first use (see `defer`).
+
+    That is allowed only if inserting the request's values into the tree cannot fail.
+    """
     has_lists: bool
 
     def defer(self, values: list[Any], spec: JsonValue) -> ShapedFilter:
-        """Return the filter with these ordinary values. `spec` is its normal form.
+        """Return a filter that combines this template with `values`, and builds its syntax tree only on first use.
+
+        `values` must pass `_are_ordinary`. `spec` is the whole filter, including the values, in normal form.
 
         Raises:
             InvalidQuery, orjson.JSONEncodeError: the values are too large.
         """
         filter, text, _, has_lists = self
-        # Only long values can exceed the size limits.
+        # Skip the size check if the values are short, because only long values can make the filter exceed the limits.
         if not (is_small := len(encode_json(values)) <= BRIEF_VALUES_BYTES_MAX):
             check_spec_size(spec, "")
         shape = (text, *[len(each).bit_length() for each in values if type(each) is tuple]) if has_lists else text
@@ -157,7 +171,10 @@ def prepare_filter(spec: JsonValue, collation: Collation | None = None, pointer:
 def try_prepare_by_shape(
     spec: JsonValue, collation: Collation | None, pointer: str, is_stored: bool = True
 ) -> Filter | None:
-    """Like `prepare_filter`, but return None if the filter has no shape. For `is_stored`, see `normalize_filter`."""
+    """Like `prepare_filter`, but return None if the filter cannot use the cache of parsed filters.
+
+    `is_stored` means that the filter tests stored documents, not documents that a pipeline has computed.
+    """
     if collation is None and (known := try_bind_spelling(spec, pointer, JSON_SCALARS)) is not None:
         return known[1]
     filter = try_parse_by_shape(normal := normalize_filter(spec, is_stored), collation, pointer)
@@ -171,9 +188,10 @@ def try_prepare_by_shape(
 
 
 def try_bind_spelling(spec: Any, pointer: str, scalars: ScalarTypes) -> tuple[JsonValue, ShapedFilter] | None:
-    """Fast path of `prepare_filter` for a known spelling, without a collation. The filter need not be in JSON.
+    """Fast path of `prepare_filter`: try the functions that `spellings` generated for filters of the same structure.
 
-    Return the filter as JSON and prepared, or None if the fast path does not apply.
+    The request must have no collation. `spec` may hold JSON or BSON values, and `scalars` says how to convert them.
+    Return the pair (filter as JSON, prepared filter), or None if the fast path does not apply.
     """
     plain, convert = scalars
     try:
@@ -182,7 +200,7 @@ def try_bind_spelling(spec: Any, pointer: str, scalars: ScalarTypes) -> tuple[Js
             if known is not None:
                 return known
     except (InvalidQuery, orjson.JSONEncodeError):
-        # Leave the error to the general path.
+        # The values are too large. The caller falls back to the general path, which reports the error.
         return None
     return None
 

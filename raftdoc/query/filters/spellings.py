@@ -1,7 +1,12 @@
-"""Compiles the *spelling* of a filter, which is its structure as a program writes it, into a function that binds it.
+"""Generates functions that prepare a filter quickly if an earlier filter was written in the same way.
 
-A filter with a known spelling is not converted, normalized or split into its shape and its values: the function checks
-the structure, and picks out the values. For `{"$and": [{"a": {"$eq": 1}}]}`, it is:
+The *spelling* of a filter is its structure exactly as the client wrote it: the field names, operators and nesting,
+without the values. `{"a": 1}` and `{"a": 2}` have the same spelling, and `{"a": {"$eq": 1}}` has a different one.
+
+The general path converts a filter to JSON, normalizes it, and splits it into its values and its *shape*, which is the
+normalized filter without the values (see `shapes`). A *binder* is a generated function that replaces these steps for
+one spelling: it checks that a filter has that spelling, and picks out the values. The binder for `{"$and": [{"a":
+{"$eq": 1}}]}` is:
 
     def bind(node0, plain, convert):
         if type(node0) is not dict or (*node0,) != constant0: return None
@@ -11,8 +16,10 @@ the structure, and picks out the values. For `{"$and": [{"a": {"$eq": 1}}]}`, it
         if type(node4) not in plain and (node4 := convert(node4)) is None: return None
         return {constant3: [{constant4: {constant5: node4}}]}, create([node4], {constant6: node4})
 
-This module knows no operators. It numbers the scalars of one filter, and observes where the ordinary steps put each
-number. That is sound because these steps treat all ordinary scalars alike, except for a field path in `$expr`.
+This module does not repeat the general path's rules for each operator. Instead, it replaces each scalar of a sample
+filter with a unique number. The caller runs the general path on that numbered filter, and the result shows where each
+scalar ends up. This is sound because the general path treats all ordinary scalars (`is_ordinary_scalar`) alike. The
+exception is a string that starts with `$` inside `$expr`: it is a field path, so it is part of the spelling.
 """
 
 from __future__ import annotations
@@ -30,35 +37,53 @@ from raftdoc.query.filters.normal import SCALAR_TYPES, is_ordinary_scalar
 GROUPS_MAX: Final = 1024
 GROUP_SPELLINGS_MAX: Final = 8
 NODES_MAX: Final = 128
-"""The most objects, arrays and scalars in a spelling. This bounds the time to compile it."""
+"""The maximum number of objects, arrays and scalars in a filter that gets a generated function.
+
+This bounds the time to compile the function.
+"""
 CONSTANT_CHARS_MAX: Final = 4096
-"""The maximum total length of the field names and constant values that a binder retains. This bounds its memory."""
+"""The maximum total length of the field names and constant values that one generated function (`Binder`) retains.
+
+This bounds the function's memory.
+"""
 MISSES_BEFORE_COMPILING_MIN: Final = 2
 MISSES_BEFORE_COMPILING_MAX: Final = 1024
-"""A group compiles a spelling after this many filters had none. The number doubles each time, because compiling takes
-as long as preparing dozens of filters, and the spellings of some programs never repeat.
+"""A `SpellingGroup` compiles a new function once this many filters have matched none of its existing functions.
+
+The threshold starts at the minimum, and doubles after each compilation up to the maximum. The backoff is needed because
+compiling takes as long as preparing dozens of filters, and some programs never repeat a filter's structure.
 """
 _CONSTANT_TYPES: Final = frozenset({str, int, bool, type(None)})
-"""The types that are the same in JSON and in BSON."""
+"""The types of the values that generated code may compare with a constant. They are the same in JSON and in BSON."""
 
 
 class ScalarTypes(NamedTuple):
-    """How a format represents the ordinary scalars: see `is_ordinary_scalar`."""
+    """Describes how to read a filter's scalars from one input format, JSON or BSON.
+
+    Only *ordinary* scalars are accepted, which excludes null, NaN, MinKey, MaxKey and regexes (`is_ordinary_scalar`).
+    """
 
     plain: Set[type]
-    """The types whose values are JSON already."""
+    """The Python types whose values are already valid JSON scalars, and so need no conversion."""
     convert: Callable[[Any], JsonValue]
-    """Returns any value as JSON, or None unless it is an ordinary scalar."""
+    """Converts a value to JSON if it is an ordinary scalar. Returns None for any other value."""
 
 
 JSON_SCALARS: Final = ScalarTypes(SCALAR_TYPES, lambda value: value if is_ordinary_scalar(value) else None)
 
 Binder: TypeAlias = Callable[[Any, Set[type], Callable[[Any], JsonValue]], Any]
-"""Takes a filter and the `ScalarTypes`. Returns the filter as JSON and parsed, or None if its spelling differs."""
+"""A generated function that prepares the filters with one spelling, that is, one structure as written by the client.
+
+It takes a filter and the two fields of `ScalarTypes`. It returns the pair (filter as JSON, parsed filter), or None if
+the filter has a different spelling.
+"""
 
 
 class SpellingGroup:
-    """The spellings whose outer field names are the same. Thread-safe: a race only loses a spelling."""
+    """The generated functions (`Binder`) to try for filters that have the same top-level field names.
+
+    Thread-safe: at worst, a race loses a newly added function.
+    """
 
     def __init__(self) -> None:
         self.binders: tuple[Binder, ...] = ()
@@ -66,7 +91,7 @@ class SpellingGroup:
         self._miss_count_max = MISSES_BEFORE_COMPILING_MIN
 
     def count_miss(self) -> bool:
-        """Count a filter that no binder has accepted, and return whether to compile its spelling."""
+        """Count a filter that none of the group's functions accepted. Return True if one should be compiled for it."""
         self._miss_count += 1
         if self._miss_count < self._miss_count_max:
             return False
@@ -78,8 +103,13 @@ class SpellingGroup:
 
 
 def find_group(spec: dict[str, Any], pointer: str) -> SpellingGroup:
-    """Return the group of a filter at a place in a request."""
-    # Object mappers wrap every filter in a logical operator, so the names in its branches count too.
+    """Return the group of generated functions that may accept the filter `spec`.
+
+    The group is chosen by the filter's top-level field names and by `pointer`, the filter's JSON pointer in the
+    request.
+    """
+    # Object mappers wrap every filter in `$and` or `$or`, so all their filters would land in the same group. To tell
+    # them apart, also hash the field names in the branches.
     branches = spec.get("$and") or spec.get("$or")
     if type(branches) is list and len(branches) <= NODES_MAX and {*map(type, branches)} == {dict}:
         return _get_group(hash((pointer, *spec, *chain(*branches))))
@@ -92,31 +122,46 @@ def _get_group(_key: int) -> SpellingGroup:
 
 
 class UnsupportedSpelling(Exception):
-    """The filter is too large, or has a constant that cannot be compared exactly."""
+    """No function can be generated: the filter is too large, or has a constant that cannot be compared exactly."""
 
 
 class Spelling:
-    """The spelling of one valid filter in JSON. Its methods raise UnsupportedSpelling."""
+    """Generates a `Binder` from one sample filter, which must be valid and in JSON.
+
+    The constructor and `compile` raise UnsupportedSpelling if no function can be generated for the filter.
+    """
 
     def __init__(self, spec: dict[str, Any], listed_max: int) -> None:
-        """A list of an `$in` or `$nin` may have from 2 to `listed_max` values."""
+        """Analyze the sample filter `spec`.
+
+        Where the sample has an `$in` or `$nin` with several values, the generated function accepts a list of any length
+        from 2 to `listed_max`.
+        """
         self._listed_max = listed_max
         self._constants: dict[str, object] = {}
         self._constant_chars = 0
         self._checks: list[str] = []
         self._scalars: dict[int, tuple[JsonValue, bool]] = {}
-        """The value of each numbered scalar, and whether it is in an expression."""
+        """For each scalar of the sample filter, by its node number: its value, and whether it is inside `$expr`."""
         self._lists: set[int] = set()
         self._node_count = 1
         self.numbered = self._number(spec, 0, "", is_in_expression=False)
-        """The filter with a positive number for each scalar. A list of values is its number, twice."""
+        """The sample filter with each ordinary scalar replaced by its node number, which is unique and positive.
+
+        An `$in` or `$nin` list of several values has one number `n` for the whole list, and is replaced by `[n, n]`.
+        Nulls, and field paths inside `$expr`, are left as they are.
+        """
 
     def compile(
         self, normal: JsonValue, shape: JsonValue, values: list[Any], create: Callable[[list[Any], JsonValue], object]
     ) -> Binder:
-        """Return the binder, given the normal form, the shape and the values of `numbered`.
+        """Generate and return the function that prepares all filters with the sample filter's structure.
 
-        The binder calls `create` with the values and the normal form of each filter.
+        The caller derives three arguments from `self.numbered`: `normal` is its normal form, `values` are the values
+        extracted from that form, and `shape` is what remains without them.
+
+        For each filter that it accepts, the generated function calls `create(values, normal)` with that filter's
+        scalars in place of the numbers.
         """
         fixed = {*_iter_numbers(shape)}
         if not fixed.isdisjoint(self._lists):
@@ -136,7 +181,10 @@ class Spelling:
         )
 
     def _number(self, value: Any, number: int, name: str, *, is_in_expression: bool) -> Any:
-        """Add the checks of the structure of a node, and return it with its scalars numbered."""
+        """Generate the code that checks the structure of `value`, which is node `number` of the sample filter.
+
+        Return `value` with its scalars replaced by their node numbers.
+        """
         node = f"node{number}"
         if value is None or (is_in_expression and type(value) is str and value[:1] == "$"):
             self._require_constant(number, value)
@@ -185,7 +233,10 @@ class Spelling:
         return name
 
     def _build(self, value: Any) -> str:
-        """Return an expression for a numbered value, with the scalars of a filter in the place of the numbers."""
+        """Return the source of a Python expression that builds `value`, with the variable `nodeN` for each number N.
+
+        When the generated function runs, these variables hold the scalars of the filter that it was called with.
+        """
         if type(value) is int:
             return f"node{value}"
         if type(value) is dict:

@@ -148,9 +148,10 @@ class OrderedKeyMaker:
         return IndexEntries({key: exact}, self._plain) if key else self._none
 
     def build_scalar_entry(self, document: dict[str, JsonValue]) -> tuple[bytes, bytes] | None:
-        """Return the value key and `exact` of a document's only entry, or None if a path has an array.
+        """Return `(value key, exact)` for a document's only index entry, or None if an indexed path has an array.
 
-        The key is empty if a sparse index omits the document. This checks neither the partial filter nor any limit.
+        `exact` holds the original values if they cannot be decoded from the key, and is empty otherwise. The key is
+        empty if a sparse index omits the document. This method checks neither the partial filter nor any limit.
         """
         values: list[Any] = [*map(document.get, self._heads, _ALWAYS_MISSING)]
         if self._is_nested:
@@ -355,7 +356,10 @@ class _ArrayExpansion:
         return value, depth
 
     def _may_name_field(self, number: str, array: list[JsonValue]) -> bool:
-        """Return whether a path component such as "0" may name a field of the array's elements, besides a position."""
+        """Return whether a numeric path component such as "0" may also name a field in the array's elements.
+
+        If not, the component can only be a position in the array.
+        """
         if not self._is_positional:
             return self._work.has_object(array, self._name)
         self._work.spend(len(array) // TESTS_PER_STEP, self._name)

@@ -107,7 +107,10 @@ class QueryShape:
         self.leaves: list[Any] = []
         """The plain comparisons and lists that `describe` has found, also in the branches of an `$or`."""
         self.is_plain = True
-        """False if any condition had to be analyzed into conjuncts, so that `leaves` alone cannot give the ranges."""
+        """True if every condition compares a field with a scalar or a list, so that `leaves` determines the ranges.
+
+        False if any condition needed the full analysis into conjuncts.
+        """
         self.structure = self.describe()
 
     def describe(self) -> tuple[object, ...] | None:
@@ -190,7 +193,10 @@ class _FieldTemplate(FrozenRecord, frozen=True):
     are_points: bool
     """The order in which entries are read, and whether they are merged, depends on this and on `interval_count`."""
     operators: tuple[str, ...]
-    """The operators of the field's conditions, if they are plain: one `$in`, one `$eq` or only inequalities."""
+    """The operators of the conditions on this field: one `$in`, one `$eq`, or only inequalities.
+
+    Empty if the conditions are of any other form. Their values alone then do not determine the ranges.
+    """
 
     def bind(self, values: Sequence[Any], shape: QueryShape | None) -> Sequence[tuple[bytes, bytes]] | None:
         """Return the ranges for the conditions of a query, or None if their intervals are of another form."""
@@ -229,7 +235,7 @@ class _PlanTemplate(FrozenRecord, frozen=True):
     fields: tuple[_FieldTemplate, ...]
     """The bounded fields after these."""
     filtered: tuple[_FieldTemplate | None, ...]
-    """The fields of the key filter. None stands for a field that may have any key."""
+    """One template for each field of the plan's key filter, or None for a field that the key filter does not test."""
     branches: tuple[_PlanTemplate, ...]
 
     @property
@@ -239,7 +245,10 @@ class _PlanTemplate(FrozenRecord, frozen=True):
         return all(each.operators for each in fields) and all(each.needs_only_values for each in self.branches)
 
     def bind(self, values: Sequence[Any], shape: QueryShape | None) -> Plan | None:
-        """Return the plan for a filter with these leaf values, or None if their ranges do not fit the template."""
+        """Return the plan with its ranges computed from `values`, the operands of a filter's conditions.
+
+        Return None if the resulting ranges do not fit this template.
+        """
         prefix = b""
         for position, is_descending in self.equalities:
             key = ascending_key(values[position])
@@ -297,7 +306,10 @@ class PlanReuse(Record):
 
     cache: PlanCache
     allows_trials: bool
-    """Whether a cached plan may be tried and then abandoned. The request must run in `replan_if_misjudged`."""
+    """Whether a cached plan may be tried, and abandoned if it does too much work.
+
+    If True, the request must run inside `replan_if_misjudged`, which restarts it with a new plan.
+    """
     only_looks: bool = False
     """If True, always run the planner, and consult the cache only to set `is_prepared`."""
     is_prepared: bool = False
@@ -340,10 +352,11 @@ class PlanReuse(Record):
         return plans
 
     def _offer(self, entry: CacheEntry, plan: Plan, filter: Filter, is_ideal: bool, allows_trial: bool) -> None:
-        """Cache a new plan, immediately if it is the best for any values (`is_ideal`).
+        """Cache a newly chosen plan now, later or not at all.
 
-        If the request could restart after a bad plan (`allows_trial`), any other plan is cached when the request ends
-        and its cost is known. Otherwise it is cached only if it reads few keys.
+        A plan that is the best for any filter values (`is_ideal`) is cached immediately. If the request could restart
+        after a bad plan (`allows_trial`), any other plan is cached when the request ends and the plan's cost is known.
+        If the request could not restart, such a plan is cached only if it reads few keys.
         """
         if is_ideal:
             _store(entry)

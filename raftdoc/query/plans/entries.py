@@ -143,9 +143,10 @@ class EntryScan(Record):
 def try_read_only_id_keys(
     plan: Plan, reader: DocumentReader, counters: QueryCounters, wanted: int | None
 ) -> Iterable[list[bytes]] | None:
-    """Return chunks of the id keys of a plan's documents in its order, or None if whole entries are needed.
+    """Return the id keys of a plan's documents, in chunks and in the plan's order, without decoding whole entries.
 
-    They are needed if the plan tests, sorts or returns the values in them. `wanted`: see `EntryScan`.
+    Return None if whole index entries are needed, as when the plan tests, sorts or returns the indexed values. `wanted`
+    is the number of entries that the caller probably needs, or None for all.
     """
     index, order = plan.index, plan.order
     if index is None or order is None or plan.key_filter is not None or plan.is_covered:
@@ -156,7 +157,8 @@ def try_read_only_id_keys(
         return EntryScan(plan, reader, counters, wanted).iter_id_keys()
     if len(order.keys) > 1 or len(plan.ranges) >= CHUNK_SIZE_MAX:
         return None
-    # The order is that of the ids, and most such plans find few entries.
+    # The result must be sorted by id alone. Most such plans find few entries, so read one chunk and sort its ids. If
+    # the chunk is full, there may be more entries, so give up.
     id_keys = reader.read_id_keys(index, plan.ranges, CHUNK_SIZE_MAX, False)[0]
     if len(id_keys) == CHUNK_SIZE_MAX:
         return None

@@ -1,8 +1,8 @@
 """Runs a plan. Yields the rows that match the filter, and None wherever the caller may yield to the event loop.
 
-Entries are chosen, put in order and skipped first (`entries`, `index_order`). Only then are documents fetched, in
-batches (`fetch`). One loop tests each batch, and pushes its matches into the caller's sink. It creates rows only for
-the matches that no sink takes.
+Index entries are chosen, put in order and skipped first (`entries`, `index_order`). Only then are documents fetched, in
+batches (`fetch`). One loop tests each batch. If the caller passes a `DocumentSink`, an object that accepts documents in
+bulk, the loop adds the matches to it. Rows are created only for the matches that the sink does not take.
 
 Source: Boncz, Zukowski and Nes, "MonetDB/X100: Hyper-Pipelining Query Execution".
 """
@@ -122,7 +122,10 @@ class DocumentSink(Protocol):
     """Whether the caller needs no more documents or rows."""
 
     def try_add_batch(self, bodies: list[bytes]) -> bool:
-        """Add all of these short documents, or none. On False, the plan yields them as rows instead."""
+        """Add all of these short documents and return True, or add none and return False.
+
+        After False, the plan yields the documents as rows instead.
+        """
 
 
 def run_plan(
@@ -158,8 +161,9 @@ def run_plan(
         return _match_batches(batches, plan, reader, predicate, counters, skip, sink)
     id_keys = None
     if sink is not None and after is None:
-        # If the sink's capacity is below `row_count`, the caller builds a cursor from the last row. Read one extra
-        # entry then, to learn whether another page follows.
+        # If `sink` has no capacity for all `row_count` documents, the last one is yielded as a row, from which the
+        # caller builds the next page's cursor. In that case, read one extra entry to learn whether another page
+        # follows.
         count = row_count and row_count + (sink.capacity + (skip.left if skip else 0) < row_count)
         id_keys = try_read_only_id_keys(plan, reader, counters, count)
     if id_keys is None:
@@ -249,8 +253,8 @@ def _fetch_unless_covered(
     chunks: EntryChunks, plan: Plan, reader: DocumentReader, counters: QueryCounters
 ) -> Iterator[Batch]:
     for chunk in chunks:
-        # Only a string id can be recovered from an index entry, so other ids need their documents. Judge the whole
-        # chunk by its first id. `_match_each` later fetches any document that is still needed.
+        # Only a string id can be decoded from an index entry. If the query needs ids of another type, fetch the
+        # documents. Check only the chunk's first id: `_match_each` later fetches any document that is still needed.
         if plan.needs_id and chunk and chunk[0].id_key[0] != KEY_STRING:
             yield from fetch_batches((chunk,), _ENTRY_ID_KEY, reader, counters.budget)
         else:
@@ -273,7 +277,8 @@ def _match_batches(
     for items, bodies in batches:
         matches: Sequence[int] | None = None
         documents = None
-        # A query must stop exactly at its limit of examined documents, so with that limit they are tested one by one.
+        # Test the batch as a whole only if the query has no limit on examined documents (`documents_max`). With such a
+        # limit, the query must stop exactly at it, so the documents are tested one by one.
         if bodies and counters.documents_max is None and all(bodies) and max(map(len, bodies)) <= WIDE_DOCUMENT_BYTES:
             matches, documents = (range(len(bodies)), None) if predicate is None else predicate.select(bodies)
         if matches is None:
@@ -300,8 +305,9 @@ def _match_batches(
             counters.documents_examined += len(bodies) - counted
         if items and type(items[-1]) is bytes:
             counters.scanned_to = items[-1]
-        # Most requests read only one batch, and a pause after it would only delay their result. Safety: omit no other
-        # pause, because a join relies on the pauses of the plans that it runs.
+        # Don't yield to the event loop after a request's first batch: most requests read only one batch, and the pause
+        # would only delay their result. Safety: never omit any other pause, because a join relies on the pauses of the
+        # plans that it runs.
         is_first_of_request = counters.budget.costs is counters and counters.documents_examined == len(bodies)
         if not (is_first_of_request and matches is not None and counters.budget.on_loop):
             yield None

@@ -17,7 +17,7 @@ from raftdoc.query.plans.intervals import prefix_successor
 _FIXED_LENGTHS: Final = {EMPTY_ARRAY_KEY[0]: 1} | {
     each.key_byte: each.key_length for each in VALUE_TYPES if each.key_length
 }
-"""The length of fixed-length keys, by their first byte in ascending order."""
+"""Maps the first byte of an ascending key to the key's length, for the types whose keys have a fixed length."""
 
 
 def _build_key_pattern(zero: int) -> bytes:

@@ -34,7 +34,10 @@ class KeyFilter(FrozenRecord, frozen=True):
     node: FilterNode | None
     """An additional condition on the decoded field values."""
     conditions: Sequence[Sequence[PathCondition]] = ()
-    """For each field in `ranges`, the conditions from which its ranges were computed: see `cache`."""
+    """For each field in `ranges`, the conditions from which its ranges were computed.
+
+    The plan cache (`cache`) uses them to recompute the ranges for a query with other values.
+    """
 
 
 def can_evaluate_on_index(fields: tuple[IndexField, ...], node: FilterNode) -> bool:

@@ -201,7 +201,8 @@ def make_aggregate_work(query: AggregateQuery, paging: Paging | None = None) -> 
     def work(reader: DocumentReader, context: EvaluationContext) -> ReadSteps[FindResult]:
         run: PipelineHeadRun | VectorPipelineRun
         if query.head is not None:
-            # A prepared head is an ordinary query.
+            # `head`, the pipeline's leading query, is precomputed only if it is an ordinary query. So none of the
+            # special cases below can apply.
             run = PipelineHeadRun(query.head, query.selection, reader, context)
         elif needs_search_inputs(query.pipeline):
             return work_with_search_inputs(reader, context)

@@ -45,8 +45,8 @@ SCAN_THRESHOLD_DIVISOR: Final = 16
 UNIQUE_LOOKUP_COST: Final = 1
 """The fixed cost of a join's lookup by a unique field, measured in documents.
 
-It is above 0 so that such lookups are batched. Each value has at most one match, so a batch reads no more than separate
-lookups would.
+The cost is above 0 so that the join looks up many values in one batch. Batching is harmless here: each value has at
+most one match, so a batch reads no more than separate lookups would.
 """
 READS_PER_PAUSE: Final = 12
 """The number of index seeks between two pauses. A seek and its few entries take about 50 microseconds."""
@@ -128,7 +128,8 @@ class IndexedJoinFinder:
             # index ranges would then differ in form.
             return None
         if may_fail(others.root):
-            # The filter can raise, and reading ahead could raise for a document that a later `$limit` never reaches.
+            # The filter can raise an error. Looking up a batch of join values in advance could then fail on a document
+            # that the pipeline would never have reached because of a later `$limit`.
             return None
         if rest.stages and isinstance(rest.stages[0], Count | GroupStage):
             # Leave `$count` and `$group` to the ordinary planner, which may answer them without reading documents.

@@ -184,9 +184,14 @@ def _add_first_entries(
 
 
 def _decode_first_values(entries: list[IndexEntry], position: int) -> list[JsonValue]:
-    """Return the values of a field of the entries, up to the first value that is large or may have a shorter form."""
+    """Decode the index field at `position` from each entry, and return the values.
+
+    Stop before the first entry whose key is large, or whose value may equal a value with a shorter form, as 1.0 equals
+    1.
+    """
     keys = [*map(_VALUE_KEY_OF, entries)]
-    # The keys are sorted, so those between two strings are strings too. The key of a string is always exact.
+    # Fast path for strings. The keys are sorted, so if the first and the last are strings, all of them are. A string
+    # can always be decoded from its key alone.
     if not position and keys[0][0] == keys[-1][0] == KEY_STRING and max(map(len, keys)) <= LARGE_DOCUMENT_BYTES:
         return [*map(_TEXT_OF, map(decode_text, keys, repeat(1)))]
     found: list[JsonValue] = []

@@ -190,8 +190,9 @@ def execute_find(
 class PageBuilder(Record):
     """Collects and projects the documents of a result page. A projection that only selects fields runs in batches.
 
-    A plan can add documents in bulk, without their cursor positions. If another page may follow, `capacity` leaves out
-    the last document, which must arrive as a row because the next page starts at its position.
+    A plan can add up to `capacity` documents in bulk, without their cursor positions. If another page may follow,
+    `capacity` excludes the page's last document. That document must arrive as a row with its position, because the next
+    page starts there.
     """
 
     _query: FindQuery

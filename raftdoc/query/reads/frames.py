@@ -68,7 +68,10 @@ class PreparedPipeline(FrozenRecord, frozen=True):
     is_brief: bool = False
     """Whether it is known to be brief: see `plans.inline_cost`."""
     head: PipelineHead | None = None
-    """The optimized pipeline, if already known. If set, the pipeline reads its collection with an ordinary query."""
+    """The optimized pipeline, split into its leading query and the remaining stages, or None if not yet computed.
+
+    It is set only if the pipeline reads its collection with an ordinary query.
+    """
     joined: tuple[str, ...] = ()
     """The other collections that it reads, if it is brief."""
 
@@ -91,7 +94,7 @@ def find_frame_slot(*frame: object) -> CacheSlot | None:
 
 
 def is_small_frame(frame: object) -> bool:
-    """Return whether a frame, given as JSON values, is small enough for its parsed form to be cached."""
+    """Return whether the cacheable part of a request (`frame`, as JSON values) is small enough to cache once parsed."""
     return find_frame_slot(frame) is not None
 
 
@@ -117,7 +120,12 @@ def prepare_pipeline(specs: Value, collation: Collation | None, collation_spec: 
 def find_pipeline_frame(
     specs: Value, collation: Collation | None, collation_spec: Value
 ) -> tuple[PreparedPipeline | None, dict[int, Filter]]:
-    """Return the parsed frame of a pipeline with its constants, or None if it has none, and its filters by position."""
+    """Return `(template, filters)` for a pipeline, and take the template from the cache if possible.
+
+    The template is the parsed pipeline with this request's `$skip`, `$limit` and `let` constants, and with placeholders
+    for the `$match` stages in `filters`. It is None if the pipeline cannot be cached. `filters` has the prepared
+    filters, keyed by stage position.
+    """
     filters: dict[int, Filter] = {}
     constants: _Constants = []
     template = _UNUSABLE_FRAME
@@ -140,7 +148,10 @@ def find_pipeline_frame(
 
 
 def bind_filters(template: PreparedPipeline, filters: dict[int, Filter]) -> PreparedPipeline:
-    """Return the pipeline of a frame, given the filters of one request. The frame must not have a vector search."""
+    """Return a copy of a cached pipeline with one request's `$match` filters inserted at their stage positions.
+
+    `template` must not have a `$vectorSearch`.
+    """
     stages, is_brief, head = list(template.pipeline.stages), template.is_brief, template.head
     for position, filter in filters.items():
         stages[position] = Match(filter, filter.spec, match_pointer(position), filter.fields)
@@ -177,7 +188,10 @@ def _remove_values(
 
 
 def _is_short_literal(spec: Value) -> bool:
-    """Return whether an expression is a scalar literal of at most LITERAL_BYTES_MAX. Null, NaN and regexes are not."""
+    """Return whether an expression is a scalar literal of at most LITERAL_BYTES_MAX bytes.
+
+    Return False for null, NaN and regexes.
+    """
     if type(spec) is str and spec[:1] == "$":
         return False
     value = spec["$literal"] if type(spec) is dict and spec.keys() == {"$literal"} else spec

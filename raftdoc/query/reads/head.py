@@ -56,10 +56,10 @@ class _InputNeeds(NamedTuple):
     """What a pipeline's later stages need from its leading query. Computed once for each prepared pipeline."""
 
     counting: tuple[Document, list[str]] | None = None
-    """The result of `_parse_count_only_stage` for the first of the stages."""
+    """If the first of the later stages only counts: the constant fields of its output, and its count fields' names."""
     is_count_enough: bool = False
     is_report: bool = False
-    """Whether a stage reads all of its input before it has a result, and does more than count it."""
+    """Whether some stage must read all its input before producing output, and needs more than the input's count."""
     may_stop_early: bool = False
     """Whether a `$limit` may leave some of the input unread."""
 
@@ -242,7 +242,8 @@ class PipelineHeadRun:
         The pipeline must consist only of its leading query. The plan is also set as the hint, because `output` could
         otherwise choose a columnar scan, which ignores the ranges.
         """
-        # Safety: a residual refers to the conditions of the original filter by their positions, so drop it.
+        # Safety: drop `plan.residual`, the list of conditions still to be tested. It identifies them by their positions
+        # in the original filter, and those positions do not apply to the new `filter`.
         plan = plan if plan.residual is None else plan._replace(residual=None)
         self.plans, self._query = PlanChoice(plan, ()), Selection(filter=filter, hint=plan.name)
 

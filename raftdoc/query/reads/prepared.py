@@ -76,9 +76,10 @@ class PreparedRead(Record, Generic[ResultT]):
     def from_request(
         cls, request: ReadRequest[Query], work: Callable[[Query], ReadWork[ResultT]], paging: Paging | None = None
     ) -> PreparedRead[ResultT]:
-        """Bundle a request's work with its description. `request.query` may be for a later page than the body.
+        """Create a `PreparedRead` that has both the function that runs a request, and the request as plain values.
 
-        With `paging`, the result of a find or a pipeline is retained, and read in pages.
+        `request.query` may be for a later page than `request.body` describes. With `paging`, the result of a find or a
+        pipeline is retained, and read in pages.
         """
         page, query, may_read_time = None, request.query, True
         if request.kind == "find":

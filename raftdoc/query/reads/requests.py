@@ -233,7 +233,8 @@ def parse_count(body: Body) -> ReadRequest[Selection]:
     """Return the request of `C/count`. Raises the same errors as `parse_find`."""
     check_known_fields(body, COUNT_FIELDS)
     filter = _parse_filter_field(body, parse_body_collation(body))
-    # Rely on `filter.is_brief` only if the body has no other field, because any other field may be long.
+    # `filter.is_brief` says that the filter is cheap enough for the event loop. That covers the whole request only if
+    # the body has no other field, because any other field may be long.
     selection = _parse_selection(body, filter, filter.is_brief and len(body) == 1)
     return ReadRequest(selection, _parse_max_time_ms(body), None, "count", body)
 

@@ -166,8 +166,8 @@ class PlanExecution(Record):
         else:
             predicate = filter.bind_stored(context, plan.residual) if plan.needs_predicate else None
             columns = None if plan.is_bounded else self._find_columnar_fallback()
-            # Pass no sink if there is a columnar fallback. The fallback counts the yielded rows to decide when to
-            # switch, and would miss the documents that go to the sink.
+            # If the query may switch to a columnar scan, don't pass `sink`, which takes documents in bulk instead of as
+            # rows. The decision to switch is based on counting the yielded rows, and would miss those documents.
             rows = run_plan(
                 plan, reader, predicate, counters, after, row_count, skip, sink if columns is None else None
             )
@@ -186,7 +186,8 @@ class PlanExecution(Record):
 def _find_plans_to_race(plans: PlanChoice, query: Selection) -> tuple[Plan, Plan] | None:
     """Return an id-order scan and an index plan to race, if either might find the first rows sooner."""
     if query.documents_max is not None:
-        # Don't race an id-order scan: `documents_max` is only meaningful if an index restricts the documents.
+        # Don't race: one of the two plans would scan the collection in id order, and the limit on examined documents
+        # (`documents_max`) is only meaningful if an index restricts the documents.
         return None
     known = (plans.chosen, *plans.rejected)
     scan = next((plan for plan in known if plan.is_primary_scan and plan.order is not None), None)

@@ -26,7 +26,7 @@ BATCH_ROWS: Final = 64
 BATCH_BYTES: Final = 32 * KIB
 """The size of a batch of rows whose sort keys are computed together."""
 FEW_ROWS_MAX: Final = BATCH_ROWS
-"""Up to this many rows are sorted without a sorter, which would cost more to set up."""
+"""Up to this many rows are sorted with plain `sorted`, because setting up an `ExternalSorter` would cost more."""
 _ID_KEY_OF: Final = attrgetter("position.id_key")
 _BODY_OF: Final = attrgetter("body")
 _ROW_OF: Final = itemgetter(2)
@@ -44,9 +44,10 @@ def sort_top_rows(
     after: CursorPosition | None = None,
     sink: DocumentSink | None = None,
 ) -> Rows:
-    """Yield the first rows of a run in sort order, after a position. A columnar scan narrows down the candidates.
+    """Yield the first rows of `run` in sort order, starting after the position `after`.
 
-    The first documents may be added to `sink` instead of being yielded.
+    If there is a columnar `scan`, it first narrows down the candidates. The first documents may be added in bulk to
+    `sink` instead of being yielded as rows.
     """
     # One more row than the page holds shows whether there is another page.
     row_count = skip + limit + 1

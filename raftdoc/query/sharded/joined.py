@@ -147,7 +147,7 @@ class _ShardedFinder:
     def prepare_seek(
         self, pipeline: RunnablePipeline, context: EvaluationContext, path: Path, value: JsonValue
     ) -> None:
-        """Return None, because the shards plan each request themselves."""
+        """Return None: a join cannot reuse one plan for all its values here, because the shards plan each request."""
 
     def _select_in_order(
         self, documents: DocumentStream, head: PipelineHead, equality: JoinEquality | None, context: EvaluationContext

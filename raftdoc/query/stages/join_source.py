@@ -62,7 +62,7 @@ JOINED_PER_PAUSE: Final = 16
 It is low because each input document can have many matches.
 """
 RUN_COST_DOCUMENTS: Final = 4
-"""Without a hash table, joining a document is slower, so it counts as this many towards JOINED_PER_PAUSE."""
+"""A document that is joined without a hash table takes longer, so it counts as this many in JOINED_PER_PAUSE."""
 VALUES_PER_PAUSE: Final = 256
 _NO_FILTER: Final[list[Value]] = []
 """Marks an input document whose join values cannot be looked up, because they are not scalars or failed to evaluate."""
@@ -155,9 +155,10 @@ def _can_seek(values: Sequence[Value]) -> bool:
 
 
 def _is_exact_match(table: JoinHashTable, listed: Sequence[Sequence[Value]]) -> bool:
-    """Return whether the hash table's matches for `listed` need no further test against the `$expr` equality.
+    """Return whether the table's matches for the join values in `listed` are sure to satisfy the `$expr` equality.
 
-    The table treats null as missing and matches array elements, but the equality does neither.
+    If so, they need not be tested again. The two can disagree, because the hash table treats null like a missing field
+    and matches array elements, and the equality does neither.
     """
     has_filters = id(_NO_FILTER) not in map(id, listed)
     return has_filters and not table.may_have_arrays and None not in chain.from_iterable(listed)
@@ -303,7 +304,8 @@ class _EqualityJoin:
             self._may_seek = False
             self._seek = self._finder.prepare_seek(pipeline, self._inner, self._path, values[0])
             if self._seek is not None:
-                # Seeks are expensive, so start with a small batch: a later `$limit` may not need more.
+                # Each join value now needs its own index seek, which is expensive. So start with a small batch of input
+                # documents, because a later `$limit` may not need more.
                 self._size, self._size_max = JOINED_PER_PAUSE, EVENT_LOOP_VALUES_MAX
 
     def _flush_batch(self) -> Iterator[JoinedDocuments | None]:
@@ -424,8 +426,8 @@ class _EqualityJoin:
             meter.set_soft_limit(TABLE_BYTES_MAX)
         documents = scan_collection(context, join.collection) if join.own is None else join.own.run((), context)
         if (yield from table.fill(documents, meter)):
-            # With the whole collection in the table, there are no lookups for large input batches to save. So use small
-            # batches, which waste less input if a later `$limit` stops early.
+            # Large input batches serve to save lookups, but with the whole collection in the table there are no more
+            # lookups. So use small batches, which waste less input if a later `$limit` stops early.
             self._whole, self._size_max = table, DOCUMENTS_PER_PAUSE
 
     def _count_lookup_documents(self) -> int:

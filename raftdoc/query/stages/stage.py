@@ -101,7 +101,7 @@ class JoinSeek(NamedTuple):
     """A join's pipeline, split into its leading query, which is planned once for all join values, and the rest."""
 
     find: Callable[[Iterable[JsonValue]], DocumentStream]
-    """Runs the leading query for each of some distinct join values, and yields the documents in that order."""
+    """Takes distinct join values, runs the leading query for each, and yields the documents in the values' order."""
     rest: RunnablePipeline
     """The stages after the leading query."""
 

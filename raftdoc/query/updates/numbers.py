@@ -96,7 +96,8 @@ def parse_arithmetic(operator: str, argument: JsonValue, pointer: str) -> Update
 
     def apply_arithmetic(value: ValueOrMissing, application: UpdateContext) -> ValueOrMissing:
         if step and type(value) is int and INT32_MIN <= value <= INT32_MAX:
-            # Fast path for two int32 values. A sum beyond 32 bits needs no tag, because it is read back as a long.
+            # Fast path for `$inc` with two int32 values. A sum beyond 32 bits needs no type tag, because a plain
+            # integer of that size is read back as a long.
             return value + step
         if value is MISSING and is_sum:
             return argument

@@ -120,8 +120,8 @@ class CollectionRules:
         spec, validator = options.get("schema"), options.get("validator")
         parsed = parse_filter(validator, limits=SHORT_QUERY_LIMITS) if validator else None
         is_collated = False
-        # Ignore the collation in a time series. Replicas are certain to have the same ICU version only if the
-        # collection has a collated id index, which a time series lacks.
+        # Ignore the collation in a time series, because replicas with different ICU versions could compare strings
+        # differently. Only a collated id index guarantees that they have the same version, and a time series has none.
         if (
             parsed is not None
             and "collation" in options

@@ -113,7 +113,7 @@ def get_entries(index: CollectionIndex, snapshot: EngineSnapshot, ranges: KeyRan
 
 
 def parse_entries(index: CollectionIndex, pairs: Iterable[tuple[bytes, Any]]) -> list[IndexEntry]:
-    """Apply `parse_entry` to many entries. It is inlined, because a query may read every entry in a range."""
+    """Like calling `parse_entry` for each pair. Its code is inlined here, because a query may read a whole range."""
     length, new, entries = len(index.prefix), tuple.__new__, []
     if index.definition.unique:
         for key, value in pairs:
