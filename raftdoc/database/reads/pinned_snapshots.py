@@ -1,4 +1,4 @@
-"""States of local replicas that are pinned in the engine, so that later reads see them again without a change log.
+"""Keeps engine snapshots of local replicas open, so that later reads see the same state without using a change log.
 
 `database.snapshots` chooses the states. By the time a shard is pinned, it may have applied entries after the one that
 the snapshot needs. The pinned state then keeps the undo records of those entries, so that reads can reverse them.

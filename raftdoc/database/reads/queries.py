@@ -128,10 +128,12 @@ class QueryRunner:
     ) -> ResultT:
         """Run `work` against the current state of a collection, and return its result.
 
-        If `work` is not a `PreparedRead`, pass the request body as `body`, which determines whether the query is brief.
-        Set `can_restart` if such work has no side effects. It may then try a cached plan, and restart if that is slow.
-        Cancellation stops the work at its next pause point. One snapshot is pinned while it runs. If the result has a
-        `RemainingRows`, the caller must retain or close its file.
+        The work reads one snapshot throughout. Cancellation stops the work at its next pause point. If the result has a
+        `RemainingRows`, the caller must retain or close the temporary file of those rows.
+
+        Two arguments are only for work that is not a `PreparedRead`. `body` is the request body, which decides whether
+        the work is cheap enough to start on the event loop. `can_restart` means that the work has no side effects, so
+        it may try a cached plan, and start again if that plan is slow.
 
         The fast path passes the `machine` from `DocumentReads.try_get_leader_machine`, and needs no task until the
         query first suspends.

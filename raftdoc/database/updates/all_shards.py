@@ -123,7 +123,10 @@ class AllShardUpdates:
 
 
 def is_chunk_of_all_shards(outcome: Outcome) -> bool:
-    """Return whether an outcome in the primary shard records a chunk of an update that ran over all shards at once."""
+    """Return whether a result that the primary shard has stored belongs to an update of all shards at once.
+
+    A long update commits its documents in chunks, and stores one result for each chunk.
+    """
     return is_chunk(outcome) and is_commit_decision(outcome.data)
 
 

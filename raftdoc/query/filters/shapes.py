@@ -188,10 +188,11 @@ def try_prepare_by_shape(
 
 
 def try_bind_spelling(spec: Any, pointer: str, scalars: ScalarTypes) -> tuple[JsonValue, ShapedFilter] | None:
-    """Fast path of `prepare_filter`: try the functions that `spellings` generated for filters of the same structure.
+    """Fast path of `prepare_filter`: extract the values with a function generated for an earlier, similar filter.
 
-    The request must have no collation. `spec` may hold JSON or BSON values, and `scalars` says how to convert them.
-    Return the pair (filter as JSON, prepared filter), or None if the fast path does not apply.
+    The module `spellings` generates these functions. The request must have no collation. `spec` may hold JSON or BSON
+    values, and `scalars` says how to convert them. Return the pair (filter as JSON, prepared filter), or None if the
+    fast path does not apply.
     """
     plain, convert = scalars
     try:

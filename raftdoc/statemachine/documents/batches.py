@@ -209,8 +209,9 @@ def _log_writes(target: DatabaseSlice, collection: Collection, writes: Iterable[
 def _can_batch(target: DatabaseSlice, collection: Collection, count: int) -> bool:
     if collection.is_capped or collection.is_view:
         return False
-    # A `ledger` tracks the keys of unique indexes that span shards. Don't batch a command that has a ledger and is
-    # being prepared for a two-phase commit. The shard's vote must report the unique keys of each step separately.
+    # `written` is set while a command is prepared for a two-phase commit. Don't batch such a command if it also has a
+    # `ledger`, which tracks the keys of unique indexes that span shards, because the shard's vote must then report the
+    # unique keys of each step separately.
     may_prepare = target.ledger is None and target.staged.progress.feature_level >= Feature.PREPARED_BATCHES
     if target.written is not None and not may_prepare:
         return False

@@ -208,7 +208,7 @@ def _list_lacking_permits(
 def _list_lacking_bindings(
     target: DatabaseSlice, collection: Collection, route: Route, uses: dict[bytes, IdUse], steps: Sequence[WriteStep]
 ) -> dict[bytes, int | None]:
-    """Return the ids for which the proposer must send BIND first, by the rules below cluster version 7."""
+    """Return the ids for which the proposer must send BIND first. Only clusters before version 7 use this."""
     for step in steps if route.place is not None else ():
         # The base of a replacement has only the id, so take the value from the filter.
         if uses[step[1]].place is None and creates_document(step):

@@ -285,9 +285,9 @@ class SelectedWrites:
         documents are also ordered newest first, because a newer write may have taken a unique value that an older write
         released.
         """
-        # A write's rank is its position in the undo order. This query finds a later write to the same documents that
-        # has no rank yet. It is enough to check each document's next selected change, because a write is ranked only
-        # after all later writes to its documents.
+        # A write's rank is its position in the undo order, in which newer writes come first. This query finds a newer
+        # write to the same documents that has no rank yet. It checks only each document's next selected change: if that
+        # change has a rank, all still newer changes of the document were ranked before it.
         find_later = """
             select later.write from changes own cross join selected later on later.write = (
                 select write from changes following cross join selected using (write)
