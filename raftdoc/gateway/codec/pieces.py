@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from itertools import count, islice
 from typing import Any, Final
 
@@ -21,7 +21,6 @@ from raftdoc.gateway.codec.references import decode_documents
 
 PIECE_VALUES: Final = 16_384
 """A piece is encoded once it has this many values, at any depth. That holds the GIL for about 2 ms."""
-_CONTAINER_TYPES: Final = frozenset({dict, list})
 
 _TYPE_OBJECT: Final = 0x03
 _TYPE_ARRAY: Final = 0x04
@@ -47,11 +46,7 @@ def _encode_if_large(container: dict[str, Any] | list[Any], *, is_forced: bool =
     fields = iter(container.items()) if isinstance(container, dict) else zip(map(str, count()), container, strict=False)
     parts: list[bytes] = []
     field_count = value_count = 0
-    members: Collection[Any] = container.values() if isinstance(container, dict) else container
-    if len(members) < PIECE_VALUES and _CONTAINER_TYPES.isdisjoint(map(type, members)):
-        # This container has only scalars, and they fit into one piece. So count them all now and skip the loop below.
-        members, value_count = (), len(members)
-    for member in members:
+    for member in container.values() if isinstance(container, dict) else container:
         inner = _encode_if_large(member) if type(member) is dict or type(member) is list else 1
         if isinstance(inner, int):
             field_count += 1

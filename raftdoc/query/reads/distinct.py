@@ -13,7 +13,6 @@ from __future__ import annotations
 import heapq
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from itertools import islice, repeat
-from operator import itemgetter
 from typing import Any, Final
 
 from raftdoc.document.json_writer import encode_json
@@ -40,7 +39,7 @@ from raftdoc.query.plans.intervals import prefix_successor
 from raftdoc.query.plans.key_fields import clip_ranges, leading_field_keys
 from raftdoc.query.plans.plan import Plan
 from raftdoc.query.plans.requirements import PlanRequirements
-from raftdoc.query.reader import DocumentReader, IndexEntry, InsertionOrder
+from raftdoc.query.reader import DocumentReader, InsertionOrder
 from raftdoc.query.reads.selection import PlanExecution, Selection, choose_plans, columnar_scan_for
 from raftdoc.query.values.collation import Collation, with_collation
 from raftdoc.query.values.extent import encode_result
@@ -56,8 +55,6 @@ NO_EXPONENT_BOUND: Final = 10**15
 """Below this bound, a double that equals an integer is written without an exponent, so the integer form is the
 shortest.
 """
-_VALUE_KEY_OF: Final = itemgetter(0)
-_TEXT_OF: Final = itemgetter(0)
 
 
 def execute_distinct(
@@ -171,35 +168,22 @@ def _add_first_entries(
         start, count = first, FIRST_SEEK_COUNT
         while entries := reader.read_first_entries(index, (start, stop), position + 1, count):
             counters.keys_examined += len(entries)
-            found = _decode_first_values(entries, position)
+            found: list[JsonValue] = []
+            for key, _, exact in entries:
+                # The key of a string is exact, even if other fields of the entry are not.
+                is_string = not position and key[0] == KEY_STRING
+                value = decode_text(key, 1)[0] if is_string else decode_values(key, exact)[position]
+                if len(key) > LARGE_DOCUMENT_BYTES or not (is_string or _is_shortest_form(value)):
+                    values.add_all(found)
+                    return clip_ranges(ranges, key, None)
+                found.append(value)
             values.add_all(found)
-            if len(found) < len(entries):
-                return clip_ranges(ranges, entries[len(found)].value_key, None)
             if len(entries) < count:
                 break
             start, count = prefix_successor(leading_field_keys(entries[-1].value_key, position + 1)), SEEKS_PER_PAUSE
             yield
         yield
     return ()
-
-
-def _decode_first_values(entries: list[IndexEntry], position: int) -> list[JsonValue]:
-    """Decode the index field at `position` from each entry, and return the values.
-
-    Stop before the first entry whose key is large, or whose value may equal a value with a shorter form, as 1.0 equals
-    1.
-    """
-    keys = [*map(_VALUE_KEY_OF, entries)]
-    # Fast path for strings. The keys are sorted, so if the first and the last are strings, all of them are. A string
-    # can always be decoded from its key alone.
-    if not position and keys[0][0] == keys[-1][0] == KEY_STRING and max(map(len, keys)) <= LARGE_DOCUMENT_BYTES:
-        return [*map(_TEXT_OF, map(decode_text, keys, repeat(1)))]
-    found: list[JsonValue] = []
-    for key, _, exact in entries:
-        if len(key) > LARGE_DOCUMENT_BYTES or not _is_shortest_form(value := decode_values(key, exact)[position]):
-            break
-        found.append(value)
-    return found
 
 
 def _add_document(
