@@ -32,6 +32,7 @@ from raftdoc.api.settings import HttpSettings
 from raftdoc.gateway.connection import GatewayConnection
 from raftdoc.gateway.server import GatewayServer
 from raftdoc.gateway.settings import GatewaySettings
+from raftdoc.query.filters import spellings
 from raftdoc.telemetry.metrics import Registry
 from tests.database import virtual_time
 from tests.database.world import InProcessCluster
@@ -40,15 +41,15 @@ from tests.gateway.wire import body_section, decode_response, op_msg
 BUDGETS = {
     "http_get": 72,
     "http_put": 328,
-    "find_by_id": 85,
+    "find_by_id": 86,
     "insert": 380,
     "update_by_id": 537,
     "update_by_filter": 737,
     "update_ten_by_filter": 2480,
     "find_by_fields": 143,
     "join_page": 685,
-    "find_page": 124,
-    "transaction": 974,
+    "find_page": 135,
+    "transaction": 975,
 }
 """The calls that each method of `Clients` may cost. Python 3.12 needs fewer, because it inlines comprehensions."""
 MODULE_BUDGETS = {"update_by_id": 122}
@@ -247,6 +248,8 @@ async def count_calls_by_module(send: Callable[[], Awaitable[None]]) -> Counter[
 
 @asynccontextmanager
 async def loaded_clients(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Clients]:
+    # Earlier tests may have made the compilation of a spelling back off.
+    spellings._get_group.cache_clear()
     async with InProcessCluster(1) as world:
         database, on_fatal = world.database("n1"), world.members["n1"].fatal.append
         http = HttpServer(database, HttpSettings(), Registry(), on_fatal)

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from raftdoc.query.filters.spellings import SpellingGroup
 from tests.database.test_call_budgets import Clients, count_calls_by_module, loaded_clients
 from tests.query.test_normal_filters import respell
 from tests.support.long import scale_example_count
@@ -58,6 +59,8 @@ async def read_and_count(clients: Clients, command: Body) -> tuple[list[Body], i
 
 
 async def test_respelled_reads_have_equal_results_and_similar_costs(monkeypatch: pytest.MonkeyPatch) -> None:
+    # Compile each spelling at its first use, so that no counted request pays for that.
+    monkeypatch.setattr(SpellingGroup, "count_miss", lambda _: True)
     async with loaded_clients(monkeypatch) as clients:
         indexes = [{"key": key, "name": "_".join(key)} for key in INDEXES]
         await clients._command(createIndexes="stock", indexes=indexes)

@@ -92,6 +92,7 @@ async def test_a_prepared_pipeline_returns_the_batches_of_the_general_path(
     orders: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await orders.insert_many([{"_id": n, "n": n % 5, "m": n % 3} for n in range(20)])
+    spellings._get_group.cache_clear()
     random, commands = Random(0), []
     for _ in range(150):
         first, later = ({"$match": {random.choice("nm"): {"$gte": random.randrange(3)}}} for _ in range(2))

@@ -166,31 +166,25 @@ class QueryRunner:
         try:
             if request.caller is not None:
                 context.reader = PermittedDocuments(reader, permitted, database)
+            budget.can_hold_much = read is not None and may_use_much_memory(read.kind, read.body)
             documents = reader.collection(collection, row_filter, taken_for=route and route.distribution)
             if documents.has_collation and (takes_default if read is None else needs_default_collation(*read[:2])):
                 raise DefaultCollation.for_name(collection)
             how = partial(start, documents, context), read, budget, can_restart
-            steps = (
+            steps: ReadSteps[ResultT] = (
                 self._start_read(*how)
                 if route is None
                 else self._start_in_shard(request, reader, collection, partial(self._start_read, *how))
             )
-            answer: Any = None
+            answer = None
             try:
-                if (answer := self._run_first_slice(steps, budget, deadline_ns)) is None:
-                    budget.can_hold_much = read is not None and may_use_much_memory(read.kind, read.body)
-                    answer = await self._pin_and_continue(request, reader, steps, budget, deadline_ns)
-                elif read is not None:
-                    # Resume the finished steps once more, so that their nested generators return normally. Closing them
-                    # instead would raise GeneratorExit in each one.
-                    next(steps, None)
+                answer = await self.run_steps(steps, budget, deadline_ns, request.cancellation, reader)
             finally:
                 steps.close()
                 self._record_usage(request, request.report.group, documents, budget, answer)
             if spill.files and isinstance(answer, FindResult) and isinstance(answer.rest, RemainingRows):
                 spill.detach(answer.rest.spool.file)
-            result: ResultT = answer
-            return result
+            return answer
         except Fatal as error:
             # Safety: stop the node here. The caller may report the error for a single statement, and the node would
             # keep running.
@@ -204,15 +198,6 @@ class QueryRunner:
             reader.close()
             if context.held or spill.files:
                 self._release(context, spill)
-
-    async def _pin_and_continue(
-        self, request: Request, reader: DatabaseReader, steps: ReadSteps[ResultT], budget: QueryBudget, deadline_ns: int
-    ) -> ResultT:
-        reader.pin()
-        # Suspend once before taking any lock. If the query was started eagerly, it resumes only when its caller awaits
-        # it, and a lock taken now would block other queries until then.
-        await asyncio.sleep(0)
-        return await self._run_remaining_slices(steps, budget, deadline_ns, request.cancellation)
 
     async def _resolve_rights(
         self, request: Request, database: str, collection: str, read: ReadSpec | None, body: JsonValue
@@ -483,10 +468,12 @@ class QueryRunner:
         budget: QueryBudget,
         deadline_ns: int,
         cancellation: Cancellation | None = None,
+        reader: DatabaseReader | None = None,
     ) -> ResultT:
         """Run the steps until they yield a result: inline if they are brief, otherwise in time slices.
 
-        If a write needs the result, `cancellation` is that write's cancellation.
+        If a write needs the result, `cancellation` is that write's cancellation. `reader` may be a deferred reader,
+        which has no engine snapshot yet. This method pins it before the first `await`.
 
         Raises:
             DeadlineExceeded: the deadline passed.
@@ -495,6 +482,11 @@ class QueryRunner:
         """
         if (answer := self._run_first_slice(steps, budget, deadline_ns)) is not None:
             return answer
+        if reader is not None:
+            reader.pin()
+            # Suspend once before taking any lock. If the query was started eagerly, it resumes only when its caller
+            # awaits it, and a lock taken now would block other queries until then.
+            await asyncio.sleep(0)
         return await self._run_remaining_slices(steps, budget, deadline_ns, cancellation)
 
     def _run_first_slice(

@@ -479,7 +479,7 @@ class ReadCommands:
     def aggregate(self, command: MongoCommand) -> CommandResult:
         transaction = self._transactions.get_for_running_command(command)
         can_start = _can_start_inline(command, transaction)
-        lookup = look_up_aggregate(command.body) if can_start else None
+        lookup = look_up_aggregate(command.database, command.body) if can_start else None
         if lookup is not None and (prepared := lookup.slot.entry):
             self.get_command_time_ms(command)
             request = lookup.build_request(prepared)

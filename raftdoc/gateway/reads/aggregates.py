@@ -76,7 +76,7 @@ class AggregateLookup(Record):
             self.slot.entry = PreparedAggregate(collection, batch_size, stages, frame)
 
 
-def look_up_aggregate(body: Body) -> AggregateLookup | None:
+def look_up_aggregate(database: str, body: Body) -> AggregateLookup | None:
     """Prepare the `$match` filters of an aggregate command, and find the cache slot for the rest of the command.
 
     Return None if the command cannot use the cache. In particular, each filter must be accepted by a function that
@@ -97,7 +97,7 @@ def look_up_aggregate(body: Body) -> AggregateLookup | None:
             # that it reads, because they determine where in the pipeline the optimizer can move that stage.
             rest[position] = position and sorted(known[1].fields or ())
     # The cache key is BSON, because Python treats 1, 1.0 and True as equal, and ignores the order of a dict's fields.
-    key = bson.encode({"": [body["$db"], body["aggregate"], body.get("cursor"), rest]})
+    key = bson.encode({"": [database, body["aggregate"], body.get("cursor"), rest]})
     return AggregateLookup(_get_slot(key), filters, specs) if len(key) <= SHAPE_BYTES_MAX else None
 
 

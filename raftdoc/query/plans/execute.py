@@ -305,11 +305,11 @@ def _match_batches(
             counters.documents_examined += len(bodies) - counted
         if items and type(items[-1]) is bytes:
             counters.scanned_to = items[-1]
-        # Don't yield to the event loop after a request's first batch: most requests read only one batch, and the pause
-        # would only delay their result. Safety: never omit any other pause, because a join relies on the pauses of the
-        # plans that it runs.
+        # Don't yield to the event loop after the first batch that a request's sink receives: most queries read only one
+        # batch, and the pause would only delay their result. Safety: never omit any other pause, because a join relies
+        # on the pauses of the plans that it runs.
         is_first_of_request = counters.budget.costs is counters and counters.documents_examined == len(bodies)
-        if not (is_first_of_request and matches is not None and counters.budget.on_loop):
+        if not (is_first_of_request and sink is not None and matches is not None and counters.budget.on_loop):
             yield None
 
 
